@@ -54,7 +54,7 @@ tests:
       - {series: 'quorate_disk_stalled_seconds{instance="hanging"}', values: '0+30x40'}
       - {series: 'quorate_disk_free_bytes{instance="full"}', values: '10x40'}
       - {series: 'quorate_disk_size_bytes{instance="full"}', values: '100x40'}
-      - {series: 'quorate_memory_used_bytes{instance="filled",mode="ap",share="table"}', values: '90x40'}
+      - {series: 'quorate_memory_used_bytes{instance="filled",mode="ap",share="table"}', values: '75x40'}
       - {series: 'quorate_memory_limit_bytes{instance="filled",mode="ap",share="table"}', values: '100x40'}
       - {series: 'process_resident_memory_bytes{instance="large"}', values: '95x40'}
       - {series: 'quorate_memory_budget_bytes{instance="large"}', values: '100x40'}

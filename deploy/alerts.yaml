@@ -75,12 +75,12 @@ groups:
           description: A node whose disk is full stops storing cp. Make room, or move --data to a larger disk.
 
       - alert: QuorateRegistryNearlyFull
-        expr: quorate_memory_used_bytes{share="table"} / quorate_memory_limit_bytes > 0.85
+        expr: quorate_memory_used_bytes{share="table"} / quorate_memory_limit_bytes > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.mode }} at {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its memory"
-          description: A full registry refuses new entries and leases. Delete entries, or give every server more --memory.
+          description: From 80 % on, new data may be rejected. See who uses it with `quorate usage`, or give every server more --memory.
 
       - alert: QuorateMemoryNearlyUsed
         expr: process_resident_memory_bytes / quorate_memory_budget_bytes > 0.9

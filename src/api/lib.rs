@@ -60,7 +60,7 @@ pub use crate::wire::cluster::{
 };
 pub use crate::wire::cluster_status::{
     ApStatus, ClusterStatus, CpStatus, DiskStatus, MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus,
-    Role, quorum_of,
+    Role, quorum_of, without_reserve,
 };
 pub use crate::wire::command::{ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
@@ -77,6 +77,7 @@ pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::status::{
     CODE_TABLE, Certainty, Code, CodeKind, CodeRow, REDIRECT_STATUS, format_code_table, outcome_status, refusal_code,
 };
+pub use crate::wire::usage::{CredentialUsage, PrefixUsage, RegistryUsage, RevokedLeasesBody, UsageBody};
 pub use crate::wire::write::Problem;
 
 /// Writes and reads the bodies of batches.

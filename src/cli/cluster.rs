@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use clap::{Args, Subcommand};
 use quorate_api::{
     Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, PeerState, Problem, RemovedBody,
-    SnapshotBody, UpgradeBody, write,
+    SnapshotBody, UpgradeBody, without_reserve, write,
 };
 use quorate_client::{Call, Cause, Causes, Client, Error};
 use quorate_server::node_name;
@@ -189,9 +189,9 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         print(&line);
     }
     for (mode, table) in [("cp", status.memory.cp_table), ("ap", status.memory.ap_table)] {
-        if table.is_full() {
+        if table.has_only_reserve() {
             let used = size(table.used_bytes);
-            print(&format!("{mode}: full at {used}: delete entries, or raise the smallest --memory of any server"));
+            print(&format!("{mode}: full at {used}, except for its reserve: see who uses it with `quorate usage`"));
         }
     }
     print(&format!("disk: {}", disk(&status.disk)));
@@ -199,7 +199,11 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         print("disk: full, so cp has stopped on this node; it resumes when you make room");
     } else if status.disk.table_limit_bytes == Some(0) {
         print("disk: no room for more data in cp on this node: make room on that disk");
-    } else if status.disk.table_limit_bytes.is_some_and(|limit| status.memory.cp_table.used_bytes >= limit) {
+    } else if status
+        .disk
+        .table_limit_bytes
+        .is_some_and(|limit| status.memory.cp_table.used_bytes >= without_reserve(limit))
+    {
         print("disk: no room for more data in cp on this node: make room, or delete entries");
     }
     let rows = status.nodes.iter().map(|node| {
@@ -251,7 +255,7 @@ fn disk(disk: &DiskStatus) -> String {
 }
 
 /// Returns a number of bytes in the unit that fits.
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     let units = [("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
     let fits = units.into_iter().find(|(_, unit)| bytes as f64 >= *unit);
     fits.map_or_else(|| format!("{bytes} bytes"), |(name, unit)| format!("{:.1} {name}", bytes as f64 / unit))

@@ -251,7 +251,7 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
         Cause::Server(FailureReason::Overloaded) => "try again in a moment",
         Cause::Server(FailureReason::Starting) => "its log and its /readyz say what it is waiting for",
         Cause::Server(FailureReason::Full) => {
-            "delete entries, or give the servers more --memory or disk space; their logs say which"
+            "delete entries, or give the servers more --memory or disk space; see `quorate usage` and their logs"
         }
         Cause::Server(FailureReason::NotLeader { .. }) => "pass the leader's URL with --endpoints",
         Cause::Rejected { code: Code::Unauthorized, .. } => "pass the token with --credential-file",

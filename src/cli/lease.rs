@@ -11,6 +11,7 @@ use super::connect::{self, Connect, UsageError};
 use super::hold::{hold_lease, parse_ttl, reporting_client};
 use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal_in};
 use super::registry::PartArgs;
+use super::tenants::{RevokeAllArgs, revoke_all};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum LeaseCommand {
@@ -59,6 +60,8 @@ pub(super) enum LeaseCommand {
         #[command(flatten)]
         connect: Connect,
     },
+    /// Revokes all leases of a credential, and everything bound to them (admins only)
+    RevokeAll(RevokeAllArgs),
     /// Creates a lease, prints its id and keeps it alive until this command ends
     Hold {
         /// How long the lease lasts if this command is killed
@@ -76,6 +79,7 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
             execute(&connect, &action)
         }
         LeaseCommand::Revoke { lease, connect } => execute(&connect, &Action::RevokeLease { lease, by: None }),
+        LeaseCommand::RevokeAll(args) => revoke_all(args),
         LeaseCommand::List { page, connect } => query(&connect, &Query::Leases { page: page.into(), of: None }),
         LeaseCommand::Get { lease, page, connect } => query(&connect, &Query::Lease { lease, page: page.into() }),
         LeaseCommand::Keepalive { leases, token, seen, connect } if !token.is_empty() => {

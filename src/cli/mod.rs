@@ -9,6 +9,7 @@
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
 //! - [`survey`], [`can_stop`]: the checks that all endpoints belong to one cluster, and that a
 //!   server may be taken down
+//! - [`tenants`]: who uses the registries, and revoking the leases of a credential
 //! - [`systemd`]: what a server or an agent reports to its service manager
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
@@ -40,6 +41,7 @@ mod serve;
 mod supervise;
 mod survey;
 mod systemd;
+mod tenants;
 mod watch;
 
 use std::io::Write;
@@ -123,6 +125,8 @@ enum Command {
     /// Shows the cluster, or adds and removes nodes
     #[command(alias = "status")]
     Cluster(cluster::ClusterArgs),
+    /// Shows who uses the registries, by credential and by prefix
+    Usage(tenants::UsageArgs),
     /// Saves the whole cp table in a file, or verifies such a file
     Backup(backup::BackupArgs),
     /// Creates the first node of a new cluster from a backup, offline
@@ -149,7 +153,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Groups and messages", &["join", "leave", "members", "groups", "run", "send", "publish", "inbox"]),
     ("Leases and changes", &["lease", "watch", "batch"]),
     ("Local cluster", &["dev", "cut", "heal", "kill", "pause", "resume", "restart"]),
-    ("Servers", &["serve", "agent", "health", "cluster", "backup", "restore", "credential", "completions"]),
+    ("Servers", &["serve", "agent", "health", "cluster", "usage", "backup", "restore", "credential", "completions"]),
     #[cfg(feature = "referee")]
     ("Referee", &["compare", "campaign", "check", "export", "clean"]),
 ];
@@ -231,6 +235,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Batch(args) => batch::run(args),
         Command::Conflicts(args) => conflicts::run(args),
         Command::Cluster(args) => cluster::run(args),
+        Command::Usage(args) => tenants::show_usage(args),
         Command::Completions(args) => Ok(print_completions(&args)),
         Command::Lock(args) => return lock::run(args),
         Command::Run(args) => return run::run(args),

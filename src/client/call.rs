@@ -7,9 +7,10 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, CredentialBody, Faults, KeepAliveReply, LeaderBody,
-    LeaseId, MemberBody, MessageBody, Mode, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId, Refusal,
-    RemovedBody, Reply, SnapshotBody, Token, TransferBody, UpgradeBody, batch, lease, message, write,
+    AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, CredentialBody, CredentialName, Faults,
+    KeepAliveReply, LeaderBody, LeaseId, MemberBody, MessageBody, Mode, NodeId, Outcome, Query, ReadyBody, Recipient,
+    RecordId, Refusal, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody, UpgradeBody,
+    UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -179,6 +180,18 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
+    /// Revokes one page of the leases of a credential. Only admins may do so. `after` is the `next`
+    /// of the page before.
+    pub fn revoke_leases_of(
+        mode: Mode,
+        credential: &CredentialName,
+        after: Option<&str>,
+    ) -> Call<'a, RevokedLeasesBody, CommandError> {
+        let after = after.map(|after| format!("after={}&", quote(after))).unwrap_or_default();
+        let path = format!("/v1/{mode}/credentials/{}/leases?{after}", quote(credential.as_str()));
+        change(Target::AnyNode, Method::DELETE, path, NO_BODY)
+    }
+
     /// Sends a message (JSON) to a name or group, and gives the number of inboxes that have it.
     pub fn message(mode: Mode, to: &'a Recipient, text: &'a RawValue) -> Call<'a, Result<u64, Refusal>, CommandError> {
         let path = move || match to {
@@ -205,6 +218,12 @@ impl<'a> Call<'a, (), ()> {
     /// Gives the rights of the client's credential.
     pub fn credential() -> Call<'a, CredentialBody, Cause> {
         ask_node(Method::GET, "/v1/credential?".to_owned(), NO_BODY)
+    }
+
+    /// Gives the usage by credential and by prefix. Only admins may ask. The node reads all its
+    /// entries for this, so a large registry needs a long timeout.
+    pub fn usage() -> Call<'a, UsageBody, Cause> {
+        ask_node(Method::GET, "/v1/usage?".to_owned(), NO_BODY)
     }
 
     /// Asks whether the node serves this mode, or both.

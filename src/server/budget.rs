@@ -32,6 +32,7 @@ pub struct Budget {
     own: usize,
     /// The smallest budget of any member. Every node holds all data, so that one decides.
     smallest: Arc<AtomicUsize>,
+    table_max: Arc<AtomicUsize>,
 }
 
 impl Default for Budget {
@@ -44,7 +45,7 @@ impl Budget {
     /// Returns a budget of so many bytes, but at least [`BUDGET_MIN`].
     pub fn new(bytes: usize) -> Self {
         let own = bytes.max(BUDGET_MIN);
-        Self { own, smallest: Arc::new(AtomicUsize::new(own)) }
+        Self { own, smallest: Arc::new(AtomicUsize::new(own)), table_max: Arc::new(AtomicUsize::new(usize::MAX)) }
     }
 
     pub fn bytes(&self) -> usize {
@@ -56,12 +57,18 @@ impl Budget {
         self.smallest.store(budgets.fold(self.own, usize::min).max(BUDGET_MIN), Ordering::Relaxed);
     }
 
-    /// Returns the size at which a registry refuses commands that add data.
-    pub fn table(&self) -> usize {
-        part(self.smallest.load(Ordering::Relaxed))
+    /// Lowers the share of the tables, so that a simulation can fill them quickly.
+    pub fn limit_tables(&self, bytes: usize) {
+        self.table_max.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the limit for a registry's events, and for the operations of `ap`.
+    /// Returns the room for the live entries and leases of each registry (protocol M2).
+    pub fn table(&self) -> usize {
+        part(self.smallest.load(Ordering::Relaxed)).min(self.table_max.load(Ordering::Relaxed))
+    }
+
+    /// Returns the limit for a registry's events, and for the operations and the conflict records
+    /// of `ap`.
     pub fn history(&self) -> usize {
         (part(self.own) / 4).min(HISTORY_MAX)
     }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId, Role, quorum_of};
+use quorate_api::{
+    ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, RegistryUsage, Role, quorum_of,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -38,6 +40,9 @@ pub trait Cluster: Send + Sync + 'static {
         change: MembershipChange,
         call: &CommandOptions,
     ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
+
+    /// Returns who uses a registry, by this node's own copy of it.
+    async fn usage(&self, mode: Mode, deadline: Instant) -> Result<RegistryUsage, FailureReason>;
 
     /// Writes a snapshot of the `cp` table to disk. Returns the index of its last log entry.
     async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason>;

@@ -44,6 +44,7 @@ mod node;
 mod panics;
 mod raft;
 mod registry;
+mod room;
 mod service;
 mod world;
 

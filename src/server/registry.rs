@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode,
-    Outcome, Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Outcome,
+    Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -176,31 +176,5 @@ pub fn limit_refused_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcom
         if len > REFUSED_META_LEN_MAX {
             current.meta = Meta::empty();
         }
-    }
-}
-
-/// Returns whether a command would make a registry larger (protocol M2). `entry` returns the
-/// present entry for the key of a holder.
-pub fn adds_data(
-    action: &Action,
-    entry: impl Fn(&Holder) -> Option<Entry>,
-    has_lease: impl Fn(&LeaseId) -> bool,
-) -> bool {
-    let size = |holder: &Holder, meta: &Meta, lease: &Option<LeaseId>| {
-        let owner = if let Holder::Owner(_, owner) = holder { owner.as_str().len() } else { 0 };
-        owner + meta.size() + lease.as_ref().map_or(0, |lease| lease.as_str().len())
-    };
-    let grows = |holder: Holder, meta, lease| {
-        entry(&holder).is_none_or(|old| size(&holder, meta, lease) > size(&old.holder, &old.meta, &old.lease))
-    };
-    match action {
-        Action::Register { name, owner, meta, lease, .. } => {
-            grows(Holder::Owner(name.clone(), owner.clone()), meta, lease)
-        }
-        Action::Join { group, member, meta, lease } => {
-            grows(Holder::Member(group.clone(), member.clone()), meta, lease)
-        }
-        Action::CreateLease { lease, .. } => !lease.as_ref().is_some_and(has_lease),
-        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => false,
     }
 }

@@ -60,5 +60,6 @@ mod security;
 mod start_errors;
 #[cfg(target_os = "linux")]
 mod stuck_log;
+mod tenants;
 mod unsure;
 mod unsure_servers;

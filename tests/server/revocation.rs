@@ -21,7 +21,9 @@ struct Credential {
 
 fn credential(name: &str, read: &[&str], admin: bool) -> Credential {
     let read = read.iter().map(|prefix| (*prefix).to_owned()).collect();
-    let created = create_credential(&Rights { name: name.parse().unwrap(), read, write: vec![], admin });
+    // Only a credential that may write something gets an inbox.
+    let write = vec!["unused/".to_owned()];
+    let created = create_credential(&Rights { name: name.parse().unwrap(), read, write, admin });
     Credential { bearer: format!("Bearer {}", created.token), line: created.line }
 }
 

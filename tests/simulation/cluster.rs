@@ -86,6 +86,13 @@ impl Node {
         insight(&self.machine, &self.state)
     }
 
+    /// Lowers the share of both tables in the present process, if there is one.
+    pub fn limit_tables(&self, bytes: usize) {
+        if let Some(node) = lock(&self.state).running.upgrade() {
+            node.budget().limit_tables(bytes);
+        }
+    }
+
     pub async fn is_ready(&self, mode: Option<Mode>) -> bool {
         self.caller.call(Call::ready(mode), &CallOptions::within(CALL_TIMEOUT)).await.is_ok_and(|answer| answer.ready)
     }

@@ -6,6 +6,7 @@
 //! - [`scenario`]: what a seed decides
 //! - [`system`], [`candidates`], [`metas`]: the cluster under the referee, and under real clients
 //! - [`outages`]: overlapping faults, with checks of progress and limits while they last
+//! - [`full_registry`]: the check that locks and members fit into a full registry
 //! - [`failover`]: the check of progress with which a run may end
 //! - [`run`], [`seeds`]: one run with its verdict, and many
 //! - [`lifecycle`]: random starts and replacements, in which only one cluster may ever serve
@@ -16,6 +17,7 @@ mod candidates;
 mod cluster;
 mod failover;
 mod flaws;
+mod full_registry;
 mod lifecycle;
 mod machines;
 mod metas;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::candidates::Candidates;
+use crate::full_registry;
 use crate::machines::{Ending, Process, Simulation, simulate};
 use crate::metas::MetaWriter;
 use crate::safety::Coverage;
@@ -123,6 +124,7 @@ async fn conduct(
     if let Some(metas) = metas {
         metas.check_agreement().await?;
     }
+    full_registry::check(&cluster, scenario.last_table_bytes).await?;
     // Before the failover, which has an election in any case.
     let coverage = cluster.coverage();
     if let Some(failover) = &scenario.failover {

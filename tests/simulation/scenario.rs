@@ -39,6 +39,8 @@ pub struct Scenario {
     pub disk_size: Option<u64>,
     /// The overlapping faults after the referee's time.
     pub outages: Option<Outages>,
+    /// The share of each table at the end of the run, when a client fills it.
+    pub last_table_bytes: usize,
     /// The failure of the leader at the very end.
     pub failover: Option<Failover>,
     /// The values of `--flaw`.
@@ -79,6 +81,7 @@ impl Scenario {
             memory: pick(random, &[192 << 20, 1 << 30]),
             disk_size: pick(random, &[None, Some(64 << 20), Some(100 << 20)]),
             outages: (heals && random.random_ratio(2, 3)).then(|| Outages::draw(random)),
+            last_table_bytes: pick(random, &[512 << 10, 1 << 20]),
             flaws: Vec::new(),
         };
         // Each page costs a round trip. The referee's bounds are for a state that arrives within

@@ -113,8 +113,8 @@ pub struct DiskStatus {
 pub struct MemoryStatus {
     /// The node's `--memory`.
     pub budget_bytes: u64,
-    /// Entries and leases. At the limit, commands that add data get `registry_full`. The limit
-    /// follows the smallest budget of any member.
+    /// Entries and leases. From 80 % of the limit on, commands that add data may get
+    /// `registry_full`. The limit follows the smallest budget of any member.
     pub cp_table: MemoryShare,
     pub ap_table: MemoryShare,
     /// The events from which a watch can resume. At the limit, the oldest are dropped.
@@ -123,6 +123,9 @@ pub struct MemoryStatus {
     /// The latest changes, for peers that lag. At the limit, the oldest are dropped.
     pub cp_log: MemoryShare,
     pub ap_log: MemoryShare,
+    /// The conflict records. At the limit, the oldest are dropped.
+    #[serde(default)]
+    pub ap_conflicts: MemoryShare,
 }
 
 /// One share of a node's memory budget.
@@ -139,6 +142,17 @@ impl MemoryShare {
     pub fn is_full(&self) -> bool {
         self.used_bytes >= self.limit_bytes
     }
+
+    /// Returns whether the share of a table has at most its reserve left.
+    pub fn has_only_reserve(&self) -> bool {
+        self.used_bytes >= without_reserve(self.limit_bytes)
+    }
+}
+
+/// Returns the limit of a table without its reserve, the last fifth. From this size on, some
+/// commands that add data are rejected, so that locks and members still fit.
+pub fn without_reserve(limit_bytes: u64) -> u64 {
+    limit_bytes - limit_bytes / 5
 }
 
 /// One node of the cluster.

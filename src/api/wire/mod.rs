@@ -12,7 +12,7 @@
 //! The others are about one part of the API each:
 //!
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
-//!   [`faults`]: their JSON bodies
+//!   [`faults`], [`usage`]: their JSON bodies
 //! - [`discovery`]: groups for Prometheus
 //! - [`sse`]: server-sent events
 //! - [`path`], [`header`], [`host`]: names in paths, names of headers, names of machines
@@ -35,4 +35,5 @@ pub mod path;
 pub mod read;
 pub mod sse;
 pub mod status;
+pub mod usage;
 pub mod write;

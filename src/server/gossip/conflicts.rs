@@ -17,6 +17,8 @@ use super::replica::Replica;
 const KEPT_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// Names that are looked at in one go.
 const LOOK_LEN_MAX: usize = 500;
+/// The most records that one step forgets for lack of memory.
+const FORGET_LEN_MAX: usize = 2_000;
 
 /// Names with several owners whose conflict this node could not resolve: the winner may have
 /// ended, or other nodes have to withdraw the losers.
@@ -63,19 +65,36 @@ impl UndecidedNames {
     }
 }
 
-/// When this node forgets each conflict record that was acknowledged.
-#[derive(Debug, Default)]
-pub struct AcknowledgedRecords(BTreeSet<(u64, OpId)>);
+/// Decides when this node forgets conflict records: some time after they were acknowledged, or
+/// oldest first when they exceed their share of the memory (protocol M1).
+#[derive(Debug)]
+pub struct RecordRetention {
+    bytes_max: usize,
+    /// The losers of the acknowledged records, by the time at which they are forgotten.
+    due: BTreeSet<(u64, OpId)>,
+}
 
-impl AcknowledgedRecords {
-    pub fn forget_old(&mut self, records: &mut LossRecords, now: Now) {
-        self.0.extend(records.take_new_acks().into_iter().map(|loser| (now.ms + KEPT_ACKNOWLEDGED_MS, loser)));
-        while let Some((due_ms, loser)) = self.0.first().copied()
-            && due_ms <= now.ms
+impl RecordRetention {
+    pub fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, due: BTreeSet::new() }
+    }
+
+    /// Forgets some records, and returns whether more are left to forget.
+    pub fn forget_some(&mut self, records: &mut LossRecords, now: Now) -> bool {
+        self.due.extend(records.take_new_acks().into_iter().map(|loser| (now.ms + KEPT_ACKNOWLEDGED_MS, loser)));
+        while let Some((due_ms, loser)) = self.due.first().copied()
+            && (due_ms <= now.ms || records.get(loser).is_none())
         {
-            self.0.pop_first();
+            self.due.pop_first();
             records.remove(loser);
         }
+        for _ in 0..FORGET_LEN_MAX {
+            if records.bytes() <= self.bytes_max {
+                return false;
+            }
+            records.remove_oldest();
+        }
+        true
     }
 }
 

@@ -12,7 +12,7 @@ use quorate_api::{
 
 use super::clock::{HybridClock, Now};
 use super::commands::CommandHandler;
-use super::conflicts::{AcknowledgedRecords, UndecidedNames};
+use super::conflicts::{RecordRetention, UndecidedNames};
 use super::contacts::{Liveness, Peer, PeerContacts, PeerReport};
 use super::crdt::lease_timers::VIEW_LEN_MAX;
 use super::crdt::map::ReplicatedMap;
@@ -53,8 +53,9 @@ pub struct CoreConfig {
     /// False if clients reach this node only after [`Core::open_to_clients`].
     pub is_open_to_clients: bool,
     pub policy: RankPolicy,
-    /// The most operations that are kept for lagging peers, and their bytes.
+    /// The most operations that are kept for lagging peers.
     pub kept_operations: usize,
+    /// The most bytes of those operations, and also of the conflict records.
     pub kept_bytes: usize,
     /// The approximate size limit of an answer to a pull, in bytes.
     pub page_bytes: usize,
@@ -70,7 +71,7 @@ pub struct Core {
     leases: OwnDeadlines,
     garbage: GarbageCollector,
     undecided: UndecidedNames,
-    acknowledged: AcknowledgedRecords,
+    retention: RecordRetention,
     startup: Startup,
     is_open_to_clients: bool,
     last_tick_ms: u64,
@@ -113,7 +114,7 @@ impl Core {
             leases: OwnDeadlines::default(),
             garbage: GarbageCollector::default(),
             undecided: UndecidedNames::default(),
-            acknowledged: AcknowledgedRecords::default(),
+            retention: RecordRetention::new(config.kept_bytes),
             startup,
             is_open_to_clients: config.is_open_to_clients,
             last_tick_ms: now.ms,
@@ -170,6 +171,8 @@ impl Core {
     /// Does what is due. To be called about every 50 ms.
     pub fn tick(&mut self, now: Now, effects: &mut Effects) {
         self.last_tick_ms = now.ms;
+        // First, so that the records that this step adds are still there for its events.
+        self.is_unfinished |= self.retention.forget_some(&mut self.replica.map.records, now);
         self.contacts.ping_all(now, effects);
         self.update_liveness(now, effects);
         let is_serving = self.is_serving();
@@ -187,7 +190,6 @@ impl Core {
             self.after_pull(from, progress, now, effects);
         }
         self.replica.log.expire(now.ms);
-        self.acknowledged.forget_old(&mut self.replica.map.records, now);
         if let Some(began_ms) = self.startup.began_ms {
             self.startup.is_over |= now.ms >= began_ms.max(self.startup.progress_ms) + START_TIMEOUT_MS
                 || now.ms >= began_ms + START_TIMEOUT_MS_MAX;

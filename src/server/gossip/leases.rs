@@ -90,10 +90,9 @@ pub struct LeaseView<'a> {
 }
 
 impl LeaseView<'_> {
-    /// Returns the timer that defines the lease's ttl and credential. If two sides of a partition
-    /// created leases with the same id, the earlier lease wins.
+    /// Returns the timer that defines the lease's ttl and credential.
     pub fn terms(&self, lease: &LeaseId) -> Option<Arc<LeaseTimer>> {
-        self.replica.map.timers.of(lease).iter().min_by_key(|timer| timer.origin).cloned()
+        self.replica.map.timers.terms(lease).cloned()
     }
 
     /// Returns whether a lease has certainly ended: it has no timer, and this node has applied the

@@ -130,7 +130,11 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let runtime = GossipRuntime::new(core, mark, config.world, feed, config.watch_progress);
     let runtime = Arc::new(runtime);
     let tasks = tasks::spawn(&runtime, &peers, &links);
-    let registry = Arc::new(GossipRegistry { runtime: Arc::clone(&runtime), budget: config.budget });
+    let registry = Arc::new(GossipRegistry {
+        runtime: Arc::clone(&runtime),
+        budget: config.budget,
+        admission: Default::default(),
+    });
     Ok(GossipNode { registry, runtime, links, tasks })
 }
 
@@ -146,7 +150,13 @@ impl GossipNode {
 
     pub fn memory_used(&self) -> MemoryUsed {
         let core = self.runtime.view();
-        MemoryUsed { table: core.map().bytes(), events: self.runtime.feed.weight(), log: core.kept_bytes() }
+        let usage = core.map().usage();
+        MemoryUsed { table: usage.bytes - usage.garbage, events: self.runtime.feed.weight(), log: core.kept_bytes() }
+    }
+
+    /// Returns about how much memory the conflict records take.
+    pub fn conflict_bytes(&self) -> usize {
+        self.runtime.view().map().records.bytes()
     }
 
     /// Returns the state of each other member, as this node sees it.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome, Query, Refusal, Reply,
-    Revision, Token, WatchRequest,
+    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Outcome, Query,
+    Refusal, Reply, Revision, Token, WatchRequest,
 };
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -22,8 +22,8 @@ use super::watch;
 use crate::budget::Budget;
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
-    adds_data,
 };
+use crate::room::{Growth, TableAdmission, TableLimits, TableUsage};
 
 /// An answer has this long to reach the caller before the deadline.
 const MARGIN: Duration = Duration::from_millis(20);
@@ -31,11 +31,14 @@ const MARGIN: Duration = Duration::from_millis(20);
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// A lease that was created a moment ago, at another node, has this long to become known here.
 const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
+/// No command adds more bytes to the map than this.
+const COMMAND_GROWTH_MAX: usize = 2 * META_LEN_MAX;
 
 /// The `ap` registry of one node.
 pub struct GossipRegistry {
     pub runtime: Arc<GossipRuntime>,
     pub budget: Budget,
+    pub(crate) admission: TableAdmission,
 }
 
 #[async_trait]
@@ -46,17 +49,19 @@ impl Registry for GossipRegistry {
 
     async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
         self.await_leases(action.lease_bound_to(), call.deadline).await;
-        self.check_room(std::slice::from_ref(&action))?;
+        let actions = std::slice::from_ref(&action);
         // In slices, so that other callers get the lock in between.
         while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
-            && self.command(|core, now| core.lease_handler(now).clear_for_reuse(lease, credential.as_ref()))?
+            && self.if_room(actions, call, |core, now| {
+                core.lease_handler(now).clear_for_reuse(lease, credential.as_ref())
+            })?
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
             if Instant::now() + MARGIN >= call.deadline {
                 return Err(CommandFailure::NotApplied(FailureReason::Timeout));
             }
         }
-        let (operation, time, mut reply) = self.command(|core, now| {
+        let (operation, time, mut reply) = self.if_room(actions, call, |core, now| {
             let Executed { outcome, operation } = core.execute(call.by.as_ref(), &action, now);
             (operation, core.last_stamp(), self.reply(core, now, outcome))
         })?;
@@ -66,8 +71,7 @@ impl Registry for GossipRegistry {
     }
 
     async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.check_room(&actions)?;
-        let (operations, time, mut reply) = self.command(|core, now| {
+        let (operations, time, mut reply) = self.if_room(&actions, call, |core, now| {
             let executed = actions.iter().map(|action| core.execute(call.by.as_ref(), action, now));
             let executed = executed.map(|Executed { outcome, operation }| (operation, outcome));
             let (operations, outcomes): (Vec<_>, Vec<_>) = executed.unzip();
@@ -136,17 +140,29 @@ impl Registry for GossipRegistry {
 }
 
 impl GossipRegistry {
-    /// Refuses commands if one of them adds data to a full map. What peers send is never refused
-    /// (protocol M3).
-    fn check_room(&self, actions: &[Action]) -> Result<(), CommandFailure> {
-        let core = self.runtime.view();
-        let map = core.map();
-        let has_lease = |lease: &LeaseId| !map.timers.of(lease).is_empty();
-        let adds = |action| adds_data(action, |holder| map.grants.entry(holder), has_lease);
-        if map.bytes() >= self.budget.table() && actions.iter().any(adds) {
-            return Err(CommandFailure::NotApplied(FailureReason::Full));
-        }
-        Ok(())
+    /// Returns the usage of the map, and its limits.
+    pub(crate) fn room(&self) -> (TableUsage, TableLimits) {
+        (self.runtime.view().map().usage(), TableLimits::of_memory(self.budget.table()))
+    }
+
+    /// Does the work for some commands, unless the map has no room for them. Operations of peers
+    /// are never rejected (protocol M3).
+    fn if_room<T>(
+        &self,
+        actions: &[Action],
+        call: &CommandOptions,
+        work: impl FnOnce(&mut Core, Now) -> T,
+    ) -> Result<T, CommandFailure> {
+        let limits = TableLimits::of_memory(self.budget.table());
+        self.command(|core, now| {
+            let map = core.map();
+            if map.bytes() + actions.len() * COMMAND_GROWTH_MAX >= limits.unreserved() {
+                // The reservation need not be kept, because the work is done under the same lock.
+                let growth = Growth::of(actions, call.by.as_ref(), map);
+                self.admission.reserve(growth, limits, || map.usage()).map_err(CommandFailure::NotApplied)?;
+            }
+            Ok(work(core, now))
+        })?
     }
 
     fn command<T>(&self, work: impl FnOnce(&mut Core, Now) -> T) -> Result<T, CommandFailure> {

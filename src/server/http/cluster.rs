@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
     AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody, Faults, LinkFault,
-    RecordId, write,
+    RecordId, UsageBody, write,
 };
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
@@ -12,7 +12,7 @@ use super::params::{AFTER, Kind, LIMIT, Param, TIMEOUT};
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
 use super::response::{json, node_failure};
-use super::route::{HandlerResult, JSON, Route, response};
+use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, response};
 
 const RECORD: Param = Param::path("id", Kind::Text, "The record's id.");
 const FAULTS_OFF: &str = "faults are off; they are there on a server started with --enable-faults";
@@ -30,6 +30,12 @@ pub fn routes() -> Vec<Route> {
             .named("cluster", "get_credential", "Returns the name and the rights of the caller's credential.")
             .params(&[TIMEOUT])
             .answer::<CredentialBody>(200, "The caller's rights."),
+        Route::new(Method::GET, "/v1/usage", |request, _| Box::pin(usage(request)))
+            .named("cluster", "get_usage", "Returns the usage by credential and by top-level prefix. For admins.")
+            .description("The server reads its whole copy of both registries, which may need a long `timeout_ms`.")
+            .params(&[TIMEOUT])
+            .answer::<UsageBody>(200, "The usage.")
+            .problems(&[NODE_FAILURES]),
         Route::new(Method::GET, "/v1/ap/conflicts", |request, _| Box::pin(conflicts(request)))
             .named(
                 "conflicts",
@@ -80,6 +86,13 @@ async fn status(request: &HttpRequest<'_>) -> HandlerResult {
 async fn credential(request: &HttpRequest<'_>) -> HandlerResult {
     request.deadline()?;
     Ok(json(200, write::bytes(256, &request.caller.describe()?)))
+}
+
+async fn usage(request: &HttpRequest<'_>) -> HandlerResult {
+    Ok(match request.service().usage(request.caller, request.deadline()?).await? {
+        Ok(usage) => json(200, write::bytes(1_024, &usage)),
+        Err(reason) => node_failure(&reason),
+    })
 }
 
 async fn conflicts(request: &HttpRequest<'_>) -> HandlerResult {

@@ -5,7 +5,7 @@ use axum::http::{Method, Response};
 use quorate_api::{
     Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, IdentError, KEEP_ALIVE_LEN_MAX, KeepAliveBody,
     KeepAliveEachBody, KeepAliveReply, KeptAliveBody, KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody,
-    LeasesBody, Outcome, Query, Refusal, Reply, TTL_MS_MAX, TTL_MS_MIN, Token, lease,
+    LeasesBody, Outcome, Query, Refusal, Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
 };
 
 use super::params::{AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS};
@@ -21,6 +21,7 @@ const LEASE: Param = Param::path(
     Kind::Ident { len_max: ID_LEN_MAX },
     "The lease's id: 1 to 128 visible ASCII characters, percent-encoded.",
 );
+const CREDENTIAL: Param = Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
 const HELD_TOKEN: Param =
     TOKEN.described("412 unless the lease still holds this token. The lease is kept alive all the same.");
 
@@ -63,6 +64,13 @@ pub fn routes() -> Vec<Route> {
             .params(WRITE_OPTIONS)
             .answer::<EndedBody>(200, "Ended, now or before.")
             .command_problems(&[FAILURES, LEASE_REFUSALS]),
+        Route::new(Method::DELETE, "/credentials/{credential}/leases", |request, body| {
+            Box::pin(revoke_all(request, body))
+        })
+        .named("leases", "revoke_leases_of", "Revokes a page of the leases of a credential. For admins. Idempotent.")
+        .params(&[CREDENTIAL, AFTER, TIMEOUT])
+        .answer::<RevokedLeasesBody>(200, "The page is revoked. Repeat the request until `next` is null.")
+        .command_problems(&[FAILURES]),
         Route::new(Method::POST, "/leases/{id}/keepalive", |request, body| Box::pin(keep_alive(request, body)))
             .named("leases", "keep_alive", "Keeps a lease alive for another full ttl. Any node accepts this call.")
             .description(
@@ -118,6 +126,15 @@ async fn status(request: &HttpRequest<'_>) -> HandlerResult {
 async fn revoke(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, ..) = request.read_command(body).await?;
     request.execute(Action::RevokeLease { lease: request.segment(&LEASE)?, by: None }, options).await
+}
+
+async fn revoke_all(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    let (options, mut params, _) = request.read_command(body).await?;
+    let credential = request.segment(&CREDENTIAL)?;
+    let after = params.take(&AFTER).map(String::from);
+    let revoking =
+        request.service().revoke_leases_of(request.caller, request.mode, credential, after, options.deadline);
+    Ok(request.respond(revoking.await?, true, |revoked, _| json(200, write::bytes(64, revoked))))
 }
 
 async fn keep_alive(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {

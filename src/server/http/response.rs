@@ -430,7 +430,7 @@ fn detail(reason: &FailureReason) -> Option<&str> {
     match reason {
         FailureReason::Internal(what) => Some(what),
         FailureReason::Full => {
-            Some("delete entries, or give the servers more --memory or disk space; their logs say which")
+            Some("delete entries, or give the servers more --memory or disk space; see `quorate usage` and their logs")
         }
         _ => None,
     }

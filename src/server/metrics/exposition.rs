@@ -127,7 +127,7 @@ impl Scrape {
     }
 
     fn memory(&self, page: &mut Page) -> fmt::Result {
-        let MemoryStatus { budget_bytes, cp_table, ap_table, cp_events, ap_events, cp_log, ap_log } =
+        let MemoryStatus { budget_bytes, cp_table, ap_table, cp_events, ap_events, cp_log, ap_log, ap_conflicts } =
             self.status.memory;
         page.gauge("quorate_memory_budget_bytes", "--memory", budget_bytes)?;
         let shares = [
@@ -137,11 +137,13 @@ impl Scrape {
             ("ap", "events", ap_events),
             ("cp", "log", cp_log),
             ("ap", "log", ap_log),
+            ("ap", "conflicts", ap_conflicts),
         ]
         .map(|(mode, name, share)| ([("mode", mode), ("share", name)], share));
         let used = shares.map(|(labels, share)| (labels, share.used_bytes));
         page.gauges("quorate_memory_used_bytes", "An estimate of what a share of the budget holds", used)?;
-        let help = "At its limit, a table refuses commands that add data, and the other shares drop their oldest items";
+        let help =
+            "From 80 % of its limit a table may reject new data. At theirs, other shares drop their oldest items";
         page.gauges("quorate_memory_limit_bytes", help, shares.map(|(labels, share)| (labels, share.limit_bytes)))
     }
 

@@ -3,19 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, NodeId, NodeStatus,
-    PeerFaults, PeerState, RecordId, RejectedStatus, Role, quorum_of,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, Mode, NodeId,
+    NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage, RejectedStatus, Role, quorum_of,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cp_slot::CpSlot;
 use super::identity::{IdentityStore, check_version};
+use super::usage::registry_usage;
 use crate::budget::Budget;
 use crate::cluster::{
     Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits,
@@ -27,10 +28,12 @@ use crate::net::links::{Links, Purpose, removed_from_cluster};
 use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::raft::types::Roster;
 use crate::registry::{CommandFailure, CommandOptions};
+use crate::service::CurrentCredentials;
 use crate::world::World;
 
 /// The time after its start in which a node may not have heard from healthy peers yet.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The [`Cluster`] of one node.
 pub struct NodeView {
@@ -87,6 +90,7 @@ impl NodeView {
             ap_events: share(ap.events, budget.history()),
             cp_log: share(cp.log, budget.log_cache()),
             ap_log: share(ap.log, budget.history()),
+            ap_conflicts: share(self.gossip.conflict_bytes(), budget.history()),
         }
     }
 }
@@ -172,6 +176,10 @@ impl Cluster for NodeView {
 
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
         self.cp.require()?.backup(deadline).await
+    }
+
+    async fn usage(&self, mode: Mode, deadline: Instant) -> Result<RegistryUsage, FailureReason> {
+        registry_usage(&self.cp, &self.gossip, mode, deadline).await
     }
 
     async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
@@ -366,5 +374,20 @@ impl Follower {
             self.links.notify_members_changed();
             self.gossip.set_members(members, roster.removed.clone());
         }
+    }
+}
+
+/// Keeps the admission of both tables informed (protocol M2), until the node is dropped.
+pub async fn observe_usage(node: Weak<NodeView>, credentials: Option<CurrentCredentials>) {
+    while let Some(view) = node.upgrade() {
+        let tenants = credentials.as_ref().map_or(0, |credentials| credentials.load().writers());
+        let (usage, limits) = view.gossip.registry.room();
+        view.gossip.registry.admission.observe(&usage, limits, tenants);
+        if let Some(cp) = view.cp.get() {
+            let (usage, limits) = cp.registry.room();
+            cp.registry.admission.observe(&usage, limits, tenants);
+        }
+        drop(view);
+        sleep(OBSERVE_PERIOD).await;
     }
 }

@@ -15,6 +15,7 @@
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`monitor`]: the log lines about what happens
+//! - [`usage`]: who uses the registries
 //! - [`memory`]: how freed memory goes back to the system
 //! - [`flaws`]: wrappers that play planted flaws in test builds
 
@@ -35,3 +36,4 @@ pub mod security;
 mod seed_check;
 pub mod seeds;
 mod starts;
+mod usage;

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::Duration;
 
-use quorate_api::{ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState};
-use tokio::time::{MissedTickBehavior, interval};
+use quorate_api::{ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState, without_reserve};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::cluster::NodeView;
+use super::usage::largest_user;
 use crate::cluster::Cluster;
 use crate::metrics::{self, Meter};
 use crate::raft::leadership::DISK_TIMEOUT;
@@ -26,6 +27,8 @@ const CHECKS_UNTIL_DOWN: u32 = 10;
 const CHECKS_UNTIL_UNSURE: u32 = 30;
 /// Checks between two log lines about refused requests.
 const OVERLOAD_PERIOD: u32 = 60;
+/// The time that a log line waits for the name of a registry's largest user.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log target of snapshots. A busy node takes many, so their line is held back if it repeats.
 /// Lines with this module's own target never are.
 const SNAPSHOTS: &str = concat!(module_path!(), "::snapshots");
@@ -144,7 +147,11 @@ impl Monitor {
                     | Event::Full { .. }
                     | Event::HasRoom { .. } => {}
                 }
-                event.log(&self.data, &status);
+                let usage = match event.full_mode() {
+                    Some(mode) => view.usage(mode, Instant::now() + USAGE_TIMEOUT).await.ok(),
+                    None => None,
+                };
+                event.log(&self.data, &status, usage.as_ref().and_then(largest_user).as_deref());
             }
         }
     }
@@ -187,13 +194,13 @@ impl LastCheck {
     fn compare_table(&mut self, mode: Mode, table: MemoryShare) -> Option<Event> {
         let was_full = &mut self.is_full[mode as usize];
         // A table that stays near its limit would otherwise get a line each second.
-        let is_full = table.is_full() || (*was_full && table.used_bytes > table.limit_bytes / 10 * 9);
+        let is_full = table.has_only_reserve() || (*was_full && table.used_bytes > table.limit_bytes / 10 * 7);
         let event = if is_full { Event::Full { mode, bytes: table.used_bytes } } else { Event::HasRoom { mode } };
         (std::mem::replace(was_full, is_full) != is_full).then_some(event)
     }
 
     fn compare_disk_space(&mut self, status: &ClusterStatus) -> Option<Event> {
-        let limit = status.disk.table_limit_bytes.unwrap_or(u64::MAX);
+        let limit = status.disk.table_limit_bytes.map_or(u64::MAX, without_reserve);
         // As for a table that stays near the limit of the memory.
         let limit = if self.disk_space == SpaceLevel::Enough { limit } else { limit / 10 * 9 };
         let level = match status.memory.cp_table.used_bytes >= limit {
@@ -287,8 +294,17 @@ impl LastCheck {
 }
 
 impl Event {
+    /// Returns the registry that this event reports as full.
+    fn full_mode(&self) -> Option<Mode> {
+        match self {
+            Event::Full { mode, .. } => Some(*mode),
+            Event::DiskSpace(SpaceLevel::Low) => Some(Mode::Cp),
+            _ => None,
+        }
+    }
+
     /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
-    fn log(&self, data: &Path, status: &ClusterStatus) {
+    fn log(&self, data: &Path, status: &ClusterStatus, largest_user: Option<&str>) {
         use tracing::{info, warn};
         let data = data.display();
         match self {
@@ -326,6 +342,7 @@ impl Event {
             Event::DiskSpace(SpaceLevel::Low) => warn!(
                 free_bytes = status.disk.free_bytes,
                 table_limit_bytes = status.disk.table_limit_bytes,
+                largest_user,
                 "the disk of {data} has no room for more data: cp rejects commands that add data if it needs this \
                  node for a majority; make room on that disk, or delete entries if the limit is above 0"
             ),
@@ -344,8 +361,9 @@ impl Event {
             }
             Event::Full { mode, bytes } => warn!(
                 bytes,
-                "{mode} is full, and refuses commands that add data: delete entries, or give every server more \
-                 --memory; the smallest one counts"
+                largest_user,
+                "{mode} is full except for its reserve, and rejects new data of its heaviest writers: see who uses \
+                 it with `quorate usage`, and delete entries, or give every server more --memory"
             ),
             Event::HasRoom { mode } => info!("{mode} has room again"),
             Event::Overload { refused } => warn!(
@@ -370,9 +388,9 @@ mod tests {
     #[test]
     fn a_table_that_stays_near_its_limit_is_logged_once() {
         let mut last = LastCheck::default();
-        let events = [99, 100, 95, 101, 90].map(|used| last.compare_table(Mode::Ap, table(used)));
+        let events = [79, 80, 75, 101, 70].map(|used| last.compare_table(Mode::Ap, table(used)));
         let mode = Mode::Ap;
-        assert_eq!(events, [None, Some(Event::Full { mode, bytes: 100 }), None, None, Some(Event::HasRoom { mode })]);
+        assert_eq!(events, [None, Some(Event::Full { mode, bytes: 80 }), None, None, Some(Event::HasRoom { mode })]);
     }
 
     /// Returns the status of node 1 of three, without any trouble.

@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::Newcomer;
-use super::cluster::{Follower, NodeView, follow_budgets, redial_refused};
+use super::cluster::{Follower, NodeView, follow_budgets, observe_usage, redial_refused};
 use super::config::{Config, Flaw, leads_to};
 use super::cp_slot::CpSlot;
 use super::flags::{default_name, host_name};
@@ -239,6 +239,7 @@ impl RunningNode {
         });
         let monitor = Monitor::new(meter.clone(), config.data.clone());
         let monitoring = tokio::spawn(monitor.run(Arc::downgrade(&view))).abort_handle();
+        let observing = tokio::spawn(observe_usage(Arc::downgrade(&view), credentials.clone())).abort_handle();
         let slot = cp.clone();
         let receivers = move || match slot.get().map(|raft| raft.status().members) {
             Some(log) if !log.is_empty() => log.into_iter().map(|(id, member)| (id, member.peer)).collect(),
@@ -286,6 +287,7 @@ impl RunningNode {
             serving,
             tasks: [retrying, following, answering, monitoring, storing, redialling, locating, budgeting, summarising]
                 .into_iter()
+                .chain([observing])
                 .chain(reloading)
                 .collect(),
             refused_callers,
@@ -302,6 +304,11 @@ impl RunningNode {
     /// Checks that this node serves both modes, as `/readyz` does. The error says why it does not.
     pub fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(self.api.check_ready())
+    }
+
+    #[doc(hidden)]
+    pub fn budget(&self) -> &Budget {
+        &self.gossip.registry.budget
     }
 
     #[doc(hidden)]

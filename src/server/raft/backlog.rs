@@ -9,6 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::log::cache::ENTRY_OVERHEAD_BYTES;
 use super::types::{Proposal, STEP_LEN_MAX};
+use crate::room::Reservation;
 
 /// The longest step fits, and so do two group commits: one is gathered while the other is written.
 pub const BACKLOG_BYTES_MAX: usize = STEP_LEN_MAX;
@@ -18,6 +19,9 @@ pub struct Backlog(Arc<Semaphore>);
 
 /// The room of one proposal, which has to be kept until its entry is applied or discarded.
 pub type BacklogPermit = OwnedSemaphorePermit;
+
+/// The room of one proposal in the backlog and, if that is scarce, in the table.
+pub type ProposalPermit = (BacklogPermit, Option<Reservation>);
 
 impl Default for Backlog {
     fn default() -> Self {

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::backlog::BACKLOG_BYTES_MAX;
 use super::log::cache::MARK_BYTES;
 use super::log::durable::SLACK_LEN;
+use crate::room::TableLimits;
 use crate::world::World;
 use crate::world::disk::{Disk, DiskSpace};
 
@@ -58,6 +59,14 @@ impl DiskRoom {
             Self::Full | Self::Deletes => 0,
             Self::Table(limit) => limit,
         }
+    }
+
+    /// Lowers the limits of a table to those of this disk.
+    pub(crate) fn restrict(self, limits: TableLimits) -> TableLimits {
+        let limit = usize::try_from(self.table_limit()).unwrap_or(usize::MAX);
+        // The budget has allowed for the overshoot.
+        let ceiling = limit.saturating_add(limit.min(OVERSHOOT as usize));
+        TableLimits { shared: limits.shared.min(limit), ceiling: limits.ceiling.min(ceiling) }
     }
 
     pub fn fits_snapshot(self) -> bool {

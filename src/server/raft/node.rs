@@ -266,6 +266,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         log,
         proposals: proposals(raft.clone(), leadership.clone()),
         backlog: Backlog::default(),
+        admission: Default::default(),
         leadership,
         keep_alives: renewer.batcher(),
         renewer,

@@ -8,7 +8,7 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::impls::ProgressResponder;
 use quorate_api::FailureReason;
 
-use super::backlog::BacklogPermit;
+use super::backlog::ProposalPermit;
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::NOT_LEADER;
 use super::leadership::Leadership;
@@ -21,12 +21,12 @@ use crate::registry::{CommandFailure, limit_refused_metas};
 type StepResult = Result<Vec<CommandResult>, CommandFailure>;
 
 /// Commands to propose, each with a result of its own.
-pub type Proposals = Batcher<(Proposal, Option<BacklogPermit>), StepResult>;
+pub type Proposals = Batcher<(Proposal, Option<ProposalPermit>), StepResult>;
 
 pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
     let weight = |(proposal, _): &(Proposal, _)| proposal.weight();
     let limits = BatchLimits { weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
-    Batcher::new(limits, move |calls: Vec<(Proposal, Option<BacklogPermit>)>| {
+    Batcher::new(limits, move |calls: Vec<(Proposal, Option<ProposalPermit>)>| {
         let (raft, leadership) = (raft.clone(), leadership.clone());
         async move {
             // The permits are kept until the entries are decided, even if all callers have gone.

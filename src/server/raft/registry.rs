@@ -14,7 +14,7 @@ use quorate_api::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::backlog::{Backlog, BacklogPermit};
+use super::backlog::{BACKLOG_BYTES_MAX, Backlog, ProposalPermit};
 use super::disk_budget::{DiskBudget, DiskRoom};
 use super::flaws::RaftFlaws;
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
@@ -24,6 +24,7 @@ use super::log::store::LogStore;
 use super::propose::Proposals;
 use super::reads::{Reads, check_disk};
 use super::state_machine::{PublishedState, Raft, StateView};
+use super::table::GROWTH_FACTOR_MAX;
 use super::types::{Proposal, version_of};
 use super::watch::{RaftWatch, WatchSource};
 use crate::budget::Budget;
@@ -34,8 +35,8 @@ use crate::net::rpc::RpcError;
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
-    adds_data,
 };
+use crate::room::{Growth, Reservation, TableAdmission, TableLimits, TableUsage};
 use crate::world::World;
 
 /// Limit of commands under way at this node. A long command counts once for each [`COMMAND_UNIT`]
@@ -65,6 +66,7 @@ pub struct RaftRegistry {
     /// Commands to propose while this node leads.
     pub(super) proposals: Proposals,
     pub(super) backlog: Backlog,
+    pub(crate) admission: TableAdmission,
     /// Renews leases while this node leads.
     pub(super) renewer: Arc<LeaseRenewer>,
     pub(super) keep_alives: KeepAliveBatcher,
@@ -104,11 +106,11 @@ impl RaftRegistry {
     }
 
     /// Admits a proposal to the log, or rejects it as not applied.
-    async fn admit_to_log(&self, proposal: &Proposal, deadline: Instant) -> Result<BacklogPermit, CommandFailure> {
-        self.check_room(proposal)?;
+    async fn admit_to_log(&self, proposal: &Proposal, deadline: Instant) -> Result<ProposalPermit, CommandFailure> {
+        let room = self.reserve_room(proposal)?;
         match self.backlog.try_reserve(proposal) {
-            Some(permit) if self.disk.may_append() => return Ok(permit),
-            Some(_) | None => {}
+            Some(permit) if self.disk.may_append() => return Ok((permit, room)),
+            Some(_) | None => drop(room),
         }
         let term = self.leadership.current().1;
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
@@ -128,28 +130,44 @@ impl RaftRegistry {
         });
         let permit = waiting.await;
         // The table may have grown meanwhile, or a disk may have filled up.
-        self.check_room(proposal).and(permit)
+        let room = self.reserve_room(proposal)?;
+        Ok((permit?, room))
+    }
+
+    fn disk_room(&self) -> DiskRoom {
+        // The room of a quorum is unknown during an outage, and for one heartbeat after it.
+        self.quorum_room.lock().expect("no panic while held").unwrap_or_else(|| self.disk.state().room)
+    }
+
+    /// Returns the usage of the table, and its limits as far as this node knows them.
+    pub(crate) fn room(&self) -> (TableUsage, TableLimits) {
+        // Only a leader knows the disks of the others.
+        let leads = self.leadership.leader() == KnownLeader::ThisNode;
+        let disk = if leads { self.disk_room() } else { self.disk.state().room };
+        (self.view.now().table.usage(), disk.restrict(TableLimits::of_memory(self.budget.table())))
     }
 
     /// Rejects a step for which the memory, or the disks of a quorum, have no room. Only the leader
     /// checks, before it proposes, so replicas never differ (protocol M2 and S4).
-    fn check_room(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
+    fn reserve_room(&self, proposal: &Proposal) -> Result<Option<Reservation>, CommandFailure> {
         let table = &self.view.now().table;
-        // The room of a quorum is unknown during an outage, and for one heartbeat after it.
-        let own_room = || self.disk.state().room;
-        let room = self.quorum_room.lock().expect("no panic while held").unwrap_or_else(own_room);
-        if (table.bytes() as u64) < room.table_limit().min(self.budget.table() as u64) {
-            return Ok(());
+        let room = self.disk_room();
+        let limits = room.restrict(TableLimits::of_memory(self.budget.table()));
+        // The step need not be decoded if not even a whole backlog could reach the reserve.
+        if table.bytes() + GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX < limits.unreserved() {
+            return Ok(None);
         }
         let step = proposal.decode().map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
-        let mut actions = step.commands().iter().map(|command| &command.action);
-        let has_lease = |lease: &LeaseId| table.renewable(lease, None).is_ok();
-        let fits = match room {
-            DiskRoom::Full => false,
-            DiskRoom::Deletes => actions.all(is_delete),
-            DiskRoom::Table(_) => !actions.any(|action| adds_data(action, |holder| table.entry_of(holder), has_lease)),
+        let actions = step.commands().iter().map(|command| &command.action);
+        let reserved = match room {
+            DiskRoom::Deletes if actions.clone().all(is_delete) => Ok(None),
+            DiskRoom::Full | DiskRoom::Deletes => Err(FailureReason::Full),
+            DiskRoom::Table(_) => {
+                let growth = Growth::of(actions, step.credential(), table);
+                self.admission.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
+            }
         };
-        if fits { Ok(()) } else { Err(CommandFailure::NotApplied(FailureReason::Full)) }
+        reserved.map_err(CommandFailure::NotApplied)
     }
 
     /// Refuses a step that some member may be unable to apply (protocol V2).

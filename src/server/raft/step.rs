@@ -51,6 +51,14 @@ pub enum Step {
 }
 
 impl Step {
+    /// Returns the credential whose leases the commands may use, unless they may use any.
+    pub fn credential(&self) -> Option<&CredentialName> {
+        match self {
+            Step::CommandBy { by, .. } | Step::BatchBy { by, .. } => Some(by),
+            _ => None,
+        }
+    }
+
     /// Returns the commands of clients in this step.
     pub fn commands(&self) -> &[Command] {
         match self {

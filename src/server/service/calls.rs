@@ -143,7 +143,7 @@ impl Service {
 
     /// Opens an inbox of any owner. Owners have no permissions; names and groups do.
     pub fn open_inbox(&self, caller: &Principal, mode: Mode, owner: &Owner) -> Result<InboxReader, Forbidden> {
-        caller.check_known()?;
+        caller.check_writer("an inbox")?;
         let caller = caller.clone();
         Ok(self.backends.messages.open(mode, owner.as_str()).only(move |to| caller.may_read(to.key())))
     }

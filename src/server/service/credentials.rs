@@ -4,7 +4,7 @@
 //! Empty lines and comments (`#`) are skipped. A name may have two lines with equal rights while
 //! its token is being changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 
@@ -155,6 +155,12 @@ impl Credentials {
     /// Returns whether a caller's token is here, with the same rights.
     pub(super) fn has(&self, caller: &Principal) -> bool {
         self.entries.iter().any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
+    }
+
+    /// Returns the number of credentials that may write something. Two tokens may share one.
+    pub fn writers(&self) -> usize {
+        let writers = self.entries.iter().filter(|(_, caller)| caller.is_writer());
+        BTreeSet::from_iter(writers.map(|(_, caller)| caller.name())).len()
     }
 
     /// Returns the holder of a token.

@@ -10,12 +10,14 @@
 //! - [`calls`]: commands, queries, keep-alives, watches and messages
 //! - [`visibility`]: the part of a list or a stream that a caller may read
 //! - [`cluster`]: the cluster's status and members, conflicts, faults
+//! - [`tenants`]: who uses the registries, and revoking the leases of a credential
 
 mod audit;
 mod calls;
 mod cluster;
 mod credentials;
 mod principal;
+mod tenants;
 mod visibility;
 
 use std::sync::Arc;

@@ -49,11 +49,8 @@ pub struct Usage(pub [AtomicUsize; 3]);
 
 /// A call that its caller may not make. Nothing was done.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this credential may not {verb} {object:?}")]
-pub struct Forbidden {
-    verb: &'static str,
-    object: String,
-}
+#[error("this credential may not {0}")]
+pub struct Forbidden(String);
 
 impl Principal {
     /// Returns the caller of a server without credentials, who may do everything.
@@ -166,12 +163,31 @@ impl Principal {
         check(self.is_admin() || self.rights().is_some_and(covers), "write", key)
     }
 
+    /// Returns whether the caller may write any name or group.
+    pub(super) fn is_writer(&self) -> bool {
+        self.is_admin() || self.rights().is_some_and(|rights| !rights.write.is_empty())
+    }
+
+    /// Rejects a caller who may write nothing, and so has no use for this resource.
+    pub(super) fn check_writer(&self, resource: &str) -> Result<(), Forbidden> {
+        match self.is_writer() {
+            true => Ok(()),
+            false => Err(Forbidden(format!("have {resource}, because it may write nothing; give it a --write prefix"))),
+        }
+    }
+
+    /// Rejects a caller who is not an admin. `action` completes "this credential may not".
+    pub(super) fn check_admin_for(&self, action: &str) -> Result<(), Forbidden> {
+        if self.is_admin() { Ok(()) } else { Err(Forbidden(format!("{action}; use the access token of an admin"))) }
+    }
+
     /// Refuses a command by its name or group. Only the registry knows who made a lease.
     pub fn check_action(&self, action: &Action) -> Result<(), Forbidden> {
         match action {
             Action::Register { name, .. } | Action::Unregister { name, .. } => self.check_write(name.as_str()),
             Action::Join { group, .. } | Action::Leave { group, .. } => self.check_write(group.as_str()),
-            Action::CreateLease { .. } | Action::RevokeLease { .. } => self.check_known(),
+            Action::CreateLease { .. } => self.check_writer("a lease"),
+            Action::RevokeLease { .. } => self.check_known(),
         }
     }
 
@@ -188,7 +204,7 @@ impl Principal {
 }
 
 fn check(is_allowed: bool, verb: &'static str, object: &str) -> Result<(), Forbidden> {
-    if is_allowed { Ok(()) } else { Err(Forbidden { verb, object: object.to_owned() }) }
+    if is_allowed { Ok(()) } else { Err(Forbidden(format!("{verb} {object:?}"))) }
 }
 
 #[cfg(test)]

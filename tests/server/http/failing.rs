@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{
     Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason, Faults, Holder,
-    KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision, Token,
-    WatchRequest,
+    KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId, Refusal, RegistryUsage, RejectedStatus, Reply,
+    Revision, Token, WatchRequest,
 };
 use quorate_server::internals::http::{Backends, HttpState};
 use quorate_server::internals::{
@@ -138,6 +138,10 @@ impl Cluster for Broken {
         Err(self.failure().await)
     }
 
+    async fn usage(&self, _: Mode, _: Instant) -> Result<RegistryUsage, FailureReason> {
+        Err(self.reason().await)
+    }
+
     async fn take_snapshot(&self, _: Instant) -> Result<u64, FailureReason> {
         Err(self.reason().await)
     }
@@ -188,7 +192,7 @@ async fn routes() -> Vec<(String, String, String)> {
             if exempt.len() < before {
                 continue;
             }
-            let asked = ["id", "name", "group", "member", "owner"]
+            let asked = ["id", "name", "group", "member", "owner", "credential"]
                 .iter()
                 .fold(path.clone(), |at, part| at.replace(&format!("{{{part}}}"), "1"));
             for mode in if path.contains("{mode}") { &["cp", "ap"][..] } else { &["cp"][..] } {
@@ -229,6 +233,8 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
                 "/v1/cluster/snapshot" if status != 500 => 504,
                 // This is done at once or not at all, so a timeout means that it was not done.
                 "/v1/ap/conflicts/{id}/ack" if status == 504 => 503,
+                // The leases are listed first, so nothing has been revoked yet.
+                "/v1/{mode}/credentials/{credential}/leases" if status == 504 => 503,
                 _ => status,
             };
             assert_eq!((answer.status, answer.code().as_str()), (status, code), "{method} {asked}: {answer:?}");

@@ -154,7 +154,7 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
 async fn leases_belong_to_the_credential_that_made_them() {
     let cp = Scripted::new(Mode::Cp);
     let api = router(state(cp.clone(), Scripted::new(Mode::Ap)));
-    let team = caller("team", &["team/"], &[], false);
+    let team = caller("team", &[], &["team/"], false);
     let admin = caller("root", &[], &[], true);
     let reply = |value| Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() };
     let info = |id: &str, credential: Option<&str>| LeaseInfo {

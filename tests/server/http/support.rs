@@ -9,7 +9,8 @@ use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus, FailureReason,
     Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query,
-    Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
+    Recipient, RecordId, Refusal, RegistryUsage, RejectedStatus, Reply, Revision, Role, Token, UnixMillis,
+    WatchMessage, WatchRequest,
 };
 use quorate_server::internals::http::{
     Backends, Credentials, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, Service,
@@ -254,6 +255,10 @@ impl Cluster for FixedCluster {
             sender.try_send(piece.into()).unwrap();
         }
         Ok(Backup { revision: 7, len: 9, pieces })
+    }
+
+    async fn usage(&self, _: Mode, _: Instant) -> Result<RegistryUsage, FailureReason> {
+        Ok(RegistryUsage::default())
     }
 
     async fn take_snapshot(&self, _: Instant) -> Result<u64, FailureReason> {

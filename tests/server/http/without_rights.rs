@@ -30,12 +30,11 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
     let page = Page { limit: 1, ..Page::default() };
     Some(Some(match (method, path.trim_start_matches("/v1/{mode}")) {
         ("GET", "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe")
-        | ("GET", "/v1/credential" | "/v1/ap/conflicts" | "/inbox/{owner}") => return Some(None),
+        | ("GET", "/v1/credential" | "/v1/ap/conflicts") => return Some(None),
         ("GET", "/names") => Asked::Query(Query::Names { page }),
         ("GET", "/groups") => Asked::Query(Query::Groups { page }),
         ("GET", "/leases") => Asked::Query(Query::Leases { page: Page::default(), of: nobody }),
         ("GET", "/leases/{id}") => Asked::Query(Query::Lease { lease, page: Page::default() }),
-        ("POST", "/leases") => Asked::Command(Action::CreateLease { lease: None, ttl_ms: 1_000, credential: nobody }),
         ("DELETE", "/leases/{id}") => Asked::Command(Action::RevokeLease { lease, by: nobody }),
         ("POST", "/leases/keepalive" | "/leases/{id}/keepalive") => {
             Asked::KeepAlive(KeepAlive { leases: vec![lease], by: nobody, ..KeepAlive::default() })

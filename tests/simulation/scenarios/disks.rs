@@ -101,16 +101,16 @@ fn s4_a_disk_that_is_too_small_for_the_table_stops_one_node_until_the_table_has_
         for id in [leader, other] {
             nodes.machine(id).change_disk(|disk| disk.size = Some(280 * MIB));
         }
-        for batch in 0..36 {
+        for batch in 0..32 {
             assert_eq!(write_batch(&nodes, leader, batch, 'a').await.status, 200);
         }
         until("it has stopped", async || nodes.status(small).await["disk"]["full"] == true).await;
 
-        for batch in 0..36 {
+        for batch in 0..32 {
             assert_eq!(delete_batch(&nodes, leader, batch).await.status, 200);
         }
         // The leader sends a snapshot once it has purged what the node lacks.
-        for fill in ('a'..='z').chain('A'..='Z') {
+        for fill in ('a'..='z').chain('A'..='Z').chain('0'..='3') {
             assert_eq!(write_batch(&nodes, leader, 0, fill).await.status, 200);
         }
         nodes.wait_ready(small).await;

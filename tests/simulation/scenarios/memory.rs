@@ -34,6 +34,25 @@ fn assert_full(answer: &Answer) {
     assert_eq!(found, (507, Some("registry_full"), Some("not_applied")), "{answer:?}");
 }
 
+/// Creates a lease with so many members of 16 KB. Returns the first response that is no success.
+async fn join_under_lease(nodes: &Nodes, id: NodeId, mode: &str, ttl_ms: u64, count: usize) -> Option<Answer> {
+    let created = nodes.surely(id, "POST", &format!("/v1/{mode}/leases"), &format!(r#"{{"ttl_ms":{ttl_ms}}}"#)).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    let body = format!(r#"{{"lease":{},"meta":{{"x":"{}"}}}}"#, created.json()["lease"], "x".repeat(16_000));
+    for at in 0..count {
+        let response = nodes.surely(id, "PUT", &format!("/v1/{mode}/groups/at-{id}/members/{at}"), &body).await;
+        if response.status >= 300 {
+            return Some(response);
+        }
+    }
+    None
+}
+
+async fn assert_leases_fit(nodes: &Nodes, id: NodeId, mode: &str) {
+    let failure = join_under_lease(nodes, id, mode, 600_000, 10).await;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
 async fn used(nodes: &Nodes, id: NodeId, share: &str) -> u64 {
     nodes.call(id, "GET", "/v1/cluster", "").await.json()["memory"][share]["used_bytes"].as_u64().unwrap()
 }
@@ -55,7 +74,7 @@ fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides()
             assert!(fill(&nodes, 1, mode, "n").await > 200);
 
             assert_full(&register(&nodes, 1, mode, "short", 11).await);
-            assert_full(&call("POST", "leases", r#"{"ttl_ms":600000}"#).await);
+            assert_leases_fit(&nodes, 1, mode).await;
             assert_full(&call("PUT", "groups/g/members/m", "{}").await);
             let batch = r#"{"commands":[{"unregister":{"name":"n0"}},{"register":{"name":"b","owner":"o"}}]}"#;
             assert_full(&call("POST", "batch", batch).await);
@@ -84,7 +103,80 @@ fn m3_a_heal_of_two_full_sides_loses_nothing() {
             let names = async || nodes.call(id, "GET", "/v1/cluster", "").await.json()["ap"]["names"].clone();
             until("it has both sides", async || names().await == count).await;
             assert_full(&register(&nodes, id, "ap", "more", 0).await);
+            assert_leases_fit(&nodes, id, "ap").await;
         }
+    });
+}
+
+#[test]
+fn m2_without_credentials_leases_get_the_whole_table_and_hidden_ones_make_way() {
+    simulated(async |simulation, test| {
+        const TABLE_BYTES: usize = 1 << 20;
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        nodes.nodes.values().for_each(|node| node.limit_tables(TABLE_BYTES));
+        for mode in ["cp", "ap"] {
+            assert_full(&join_under_lease(&nodes, 3, mode, 10_000, 100).await.unwrap());
+            sleep(Duration::from_secs(1)).await;
+            let percent = used(&nodes, 1, &format!("{mode}_table")).await * 100 / TABLE_BYTES as u64;
+            assert!((97..=100).contains(&percent), "{mode}: {percent}");
+        }
+
+        // The entries cannot be collected while node 3 may still be renewing their lease.
+        nodes.kill(3);
+        sleep(Duration::from_secs(15)).await;
+        let usage = nodes.call(1, "GET", "/v1/usage", "").await.json();
+        assert!(usage["ap"]["garbage_bytes"].as_u64() > Some(1_000_000), "{usage}");
+        assert_leases_fit(&nodes, 1, "ap").await;
+    });
+}
+
+#[test]
+fn m2_replaced_metas_do_not_take_the_reserve() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        // The table is above its limit, as after a large last batch.
+        nodes.nodes[&1].limit_tables(3 << 20);
+        let count = fill(&nodes, 1, "ap", "n").await;
+        nodes.nodes[&1].limit_tables(2 << 20);
+        let mut statuses = Vec::new();
+        for at in 0..count {
+            statuses.push(register(&nodes, 1, "ap", &format!("n{at}"), 15_999).await.status);
+        }
+        statuses.dedup();
+        assert_eq!(statuses, [200, 507]);
+        assert_leases_fit(&nodes, 1, "ap").await;
+    });
+}
+
+#[test]
+fn m1_conflict_records_keep_to_their_own_share() {
+    simulated(async |simulation, test| {
+        const BATCHES: usize = 4;
+        const BATCH_LEN: usize = 750;
+        let nodes = Nodes::unstarted(&simulation, &test, 2, |config| config.memory = 192 << 20);
+        nodes.start_and_wait().await;
+        let send_all = async |id, command: &dyn Fn(usize) -> String| {
+            for batch in 0..BATCHES {
+                let commands = Vec::from_iter((batch * BATCH_LEN..).take(BATCH_LEN).map(command)).join(",");
+                let response = nodes.call(id, "POST", "/v1/ap/batch", &format!(r#"{{"commands":[{commands}]}}"#)).await;
+                assert_eq!(response.status, 200, "{response:?}");
+            }
+        };
+        nodes.cut_off(1);
+        for id in [1, 2] {
+            send_all(id, &|at| format!(r#"{{"register":{{"name":"{at}","owner":"{id:0200}"}}}}"#)).await;
+        }
+        nodes.heal();
+        sleep(Duration::from_secs(10)).await;
+        send_all(1, &|at| format!(r#"{{"unregister":{{"name":"{at}"}}}}"#)).await;
+        sleep(Duration::from_secs(2)).await;
+
+        for id in [1, 2] {
+            assert_eq!(used(&nodes, id, "ap_table").await, 0);
+            assert!((2_000_000..=2 << 20).contains(&used(&nodes, id, "ap_conflicts").await));
+        }
+        let oldest = async |id| nodes.call(id, "GET", "/v1/ap/conflicts?limit=1", "").await.body;
+        assert_eq!(oldest(1).await, oldest(2).await);
     });
 }
 

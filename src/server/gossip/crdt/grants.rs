@@ -10,15 +10,12 @@ use std::sync::Arc;
 use quorate_api::{Entry, Group, Holder, LeaseId, Member, Name, Token, TokenDigest, lease};
 
 use super::change_log::ChangeLog;
+use super::charges::MapCharges;
 use super::entries::{GrantSlot, ShownEntry};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
 use super::version_vector::{Fingerprint, OpId, Run};
 use super::visibility::Visibility;
-
-/// About how much memory a grant takes beside its texts, and a group or a lease's list of grants.
-const GRANT_BYTES: usize = 512;
-const LIST_BYTES: usize = 1_024;
 
 /// How much is shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,8 +69,7 @@ pub struct GrantTable {
     /// Names with several owners that have changed since they were last taken.
     changed_contested: BTreeSet<Name>,
     totals: ShownTotals,
-    /// The sum of [`slot_bytes`] over all keys.
-    bytes: usize,
+    pub(super) charges: MapCharges,
     /// Orphaned leases that were revoked, with the process that removes their grants.
     pub revoked: BTreeMap<LeaseId, Run>,
     /// Leases whose state has changed, with the last grant that was recounted since.
@@ -90,11 +86,6 @@ impl GrantTable {
 
     pub fn totals(&self) -> ShownTotals {
         self.totals
-    }
-
-    /// Returns about how much memory the grants take, shown or not, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes + (self.groups.len() + self.by_lease.len()) * LIST_BYTES
     }
 
     pub fn names(&self) -> &BTreeMap<Name, GrantSlot> {
@@ -177,7 +168,8 @@ impl GrantTable {
                 self.orphaned.entry(lease.clone()).or_default();
             }
         }
-        self.change_slot(&grant.holder, |slot| {
+        self.change_slot(&grant.holder, |slot, charges| {
+            charges.add_grant(&held);
             // Nearly every slot has one grant for all its life: no room for four.
             slot.held.reserve_exact(1);
             slot.held.push(held);
@@ -201,16 +193,20 @@ impl GrantTable {
                 self.revoked.remove(lease);
             }
         }
-        self.change_slot(&grant.holder, |slot| slot.held.retain(|held| held.grant.id != id));
+        self.change_slot(&grant.holder, |slot, charges| {
+            slot.held.extract_if(.., |held| held.grant.id == id).for_each(|held| charges.remove_grant(&held));
+        });
         true
     }
 
     /// Changes a grant's meta, unless it has a later change. Returns whether there is such a grant.
     pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
         let Some(grant) = self.get(id).cloned() else { return false };
-        self.change_slot(&grant.holder, |slot| {
+        self.change_slot(&grant.holder, |slot, charges| {
             if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id && held.changed() < change.stamp) {
+                charges.remove_grant(held);
                 held.change = Some(Box::new(change));
+                charges.add_grant(held);
             }
         });
         true
@@ -246,7 +242,7 @@ impl GrantTable {
         {
             let next = self.by_lease.get(&lease).and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
             let Some(next) = next.cloned() else { continue };
-            self.change_slot(&next.0, |_| {});
+            self.change_slot(&next.0, |_, _| {});
             self.stale_leases.insert(lease, Bound::Excluded(next));
             self.budget = self.budget.map(|left| left - 1);
         }
@@ -273,7 +269,7 @@ impl GrantTable {
 
     /// Changes the slot of a key, and with it the totals, the digests and the contested names. No
     /// entry changes anywhere else, so the change log misses nothing (protocol A10).
-    fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot)) {
+    fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot, &mut MapCharges)) {
         let slot = match holder {
             Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
             Holder::Member(group, member) => {
@@ -283,9 +279,7 @@ impl GrantTable {
         self.change_log.note_key(holder, || slot.counted_entry());
         let before = slot.counted().map(fingerprint);
         let were_unbeaten = slot.unbeaten();
-        self.bytes -= slot_bytes(slot);
-        change(slot);
-        self.bytes += slot_bytes(slot);
+        change(slot, &mut self.charges);
         slot.recount(&self.visibility);
         let after = slot.counted().map(fingerprint);
         let (is_contested, is_empty) = (slot.is_contested(), slot.held.is_empty());
@@ -329,7 +323,7 @@ impl GrantTable {
         self.by_run.values().map(BTreeMap::len).sum()
     }
 
-    fn slots(&self) -> impl Iterator<Item = &GrantSlot> {
+    pub(super) fn slots(&self) -> impl Iterator<Item = &GrantSlot> {
         self.names.values().chain(self.groups.values().flat_map(|members| members.slots.values()))
     }
 
@@ -363,7 +357,6 @@ impl GrantTable {
             digest: self.slots().filter_map(GrantSlot::counted).map(fingerprint).fold(0, u128::wrapping_add),
         };
         assert_eq!(self.totals, totals, "the totals are those of a fresh count");
-        assert_eq!(self.bytes, self.slots().map(slot_bytes).sum::<usize>(), "the bytes are those of a fresh count");
         let unbeaten = self.slots().flat_map(GrantSlot::unbeaten).map(|grant| grant.id).collect::<BTreeSet<_>>();
         for (lease, bound) in &self.by_lease {
             let held = self.bound_to(lease).filter(|id| unbeaten.contains(id)).filter_map(|id| self.get(id));
@@ -371,11 +364,6 @@ impl GrantTable {
             assert_eq!(bound.digest, digest, "the digest of a lease is that of a fresh count");
         }
     }
-}
-
-fn slot_bytes(slot: &GrantSlot) -> usize {
-    // Texts count a quarter more, for the sizes that the allocator rounds up.
-    slot.held.iter().map(|held| GRANT_BYTES + held.weight() * 5 / 4).sum()
 }
 
 fn fingerprint(held: &CurrentGrant) -> u128 {

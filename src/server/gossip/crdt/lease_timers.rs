@@ -116,6 +116,16 @@ impl TimerTable {
         self.by_lease.get(lease).map_or(&[], |timers| timers)
     }
 
+    /// Returns the timer that defines the lease's ttl and credential. If two sides of a partition
+    /// created leases with the same id, the earlier lease wins.
+    pub fn terms(&self, lease: &LeaseId) -> Option<&Arc<LeaseTimer>> {
+        self.of(lease).iter().min_by_key(|timer| timer.origin)
+    }
+
+    pub fn credential(&self, lease: &LeaseId) -> Option<CredentialName> {
+        self.terms(lease)?.credential.clone()
+    }
+
     pub fn get(&self, id: OpId) -> Option<&Arc<LeaseTimer>> {
         self.by_run.get(&id.run)?.by_number.get(&id.number)
     }

@@ -14,6 +14,8 @@ use super::version_vector::{OpId, Stamp, VersionVector};
 
 /// Records that a node keeps, at most. Above it the oldest go, acknowledged or not.
 pub const RECORDS_MAX: usize = 100_000;
+/// The approximate memory of a record beside its texts.
+const RECORD_BYTES: usize = 384;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LossRecord {
@@ -35,6 +37,10 @@ pub struct EarlyAck {
 impl LossRecord {
     pub fn new(stamp: Stamp, defeat: Defeat) -> Self {
         Self { stamp, defeat, acknowledged: None }
+    }
+
+    fn bytes(&self) -> usize {
+        RECORD_BYTES + self.defeat.weight()
     }
 
     /// Returns the losing grant.
@@ -74,11 +80,17 @@ pub struct LossRecords {
     by_lease: BTreeMap<LeaseId, BTreeSet<OpId>>,
     pub(super) early_acks: BTreeMap<OpId, EarlyAck>,
     new_acks: Vec<OpId>,
+    bytes: usize,
 }
 
 impl LossRecords {
     pub fn count(&self) -> usize {
         self.by_loser.len()
+    }
+
+    /// Returns about how much memory the records take.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Returns all records, by the losing grant.
@@ -112,6 +124,7 @@ impl LossRecords {
             is_new_ack &= known.acknowledged.is_none();
             record.acknowledged = earliest(record.acknowledged, known.acknowledged);
             self.by_age.remove(&(known.stamp, loser));
+            self.bytes -= known.bytes();
             // The two may name different leases.
             self.stop_reporting(&known);
             if known.stamp < record.stamp {
@@ -125,10 +138,15 @@ impl LossRecords {
             self.by_lease.entry(lease.clone()).or_default().insert(loser);
         }
         self.by_age.insert((record.stamp, loser));
+        self.bytes += record.bytes();
         self.by_loser.insert(loser, record);
-        if self.by_loser.len() > RECORDS_MAX
-            && let Some((_, oldest)) = self.by_age.first().copied()
-        {
+        if self.by_loser.len() > RECORDS_MAX {
+            self.remove_oldest();
+        }
+    }
+
+    pub fn remove_oldest(&mut self) {
+        if let Some((_, oldest)) = self.by_age.first().copied() {
             self.remove(oldest);
         }
     }
@@ -136,6 +154,7 @@ impl LossRecords {
     pub fn remove(&mut self, loser: OpId) {
         if let Some(record) = self.by_loser.remove(&loser) {
             self.by_age.remove(&(record.stamp, loser));
+            self.bytes -= record.bytes();
             self.stop_reporting(&record);
         }
     }

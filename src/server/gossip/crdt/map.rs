@@ -5,21 +5,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::{LeaseId, Revision};
+use quorate_api::{CredentialName, Entry, Holder, LeaseId, Meta, Revision};
 
+use super::charges::{GROUP_BYTES, LEASE_BYTES, MapCharges, grant_bytes};
 use super::grants::GrantTable;
 use super::lease_timers::{LeaseState, LeaseTimer, TimerTable};
 use super::losses::{LossRecord, LossRecords};
 use super::operation::{CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
 use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
 use super::visibility::Visibility;
+use crate::room::{SizedTable, TableUsage, text_len};
 
 /// A larger map is not checked: a debug build would be too slow for a test with many entries.
 const CHECKED_LEN_MAX: usize = 100;
-
-/// About how much memory a lease takes with its timers, and a conflict record.
-const LEASE_BYTES: usize = 1_024;
-const RECORD_BYTES: usize = 512;
 
 /// The grants, timers and records that the applied operations have led to.
 ///
@@ -80,11 +78,24 @@ impl ReplicatedMap {
         assert_eq!(visibility.live_count(), live.count(), "the number of live leases is that of a fresh count");
         assert!(self.awaited().all(|id| !self.version.covers(id)), "nothing waits for an applied operation");
         assert!(self.early_removes.iter().all(|id| self.grants.get(*id).is_none()), "a removed grant stays out");
+
+        let mut charges = MapCharges::default();
+        self.grants.slots().flat_map(|slot| slot.all()).for_each(|held| charges.add_grant(held));
+        for lease in leases.keys() {
+            charges.set_lease(lease, self.timers.state(lease), self.timers.credential(lease));
+        }
+        assert_eq!(self.grants.charges, charges, "the charges are those of a fresh count");
     }
 
-    /// Returns about how much memory the map takes, in bytes.
+    /// Returns about how much memory the map takes, in bytes. Conflict records are not included,
+    /// because they have their own share of the budget.
     pub fn bytes(&self) -> usize {
-        self.grants.bytes() + self.timers.leases().len() * LEASE_BYTES + self.records.count() * RECORD_BYTES
+        self.grants.charges.total() + self.grants.groups().len() * GROUP_BYTES
+    }
+
+    pub(crate) fn usage(&self) -> TableUsage {
+        let charges = &self.grants.charges;
+        TableUsage { bytes: self.bytes(), garbage: charges.garbage, leases: charges.ledger.clone() }
     }
 
     /// Returns what was applied, for callers.
@@ -230,7 +241,9 @@ impl ReplicatedMap {
     }
 
     fn update_lease(&mut self, lease: &LeaseId) {
-        self.grants.set_lease(lease, self.timers.state(lease));
+        let state = self.timers.state(lease);
+        self.grants.charges.set_lease(lease, state, self.timers.credential(lease));
+        self.grants.set_lease(lease, state);
     }
 
     /// Hides some more of the timers of a process up to this ttl, or shows some more of the others.
@@ -260,5 +273,36 @@ impl ReplicatedMap {
         if let Some(change) = self.early_metas.remove(&id) {
             self.grants.set_meta(id, change);
         }
+    }
+}
+
+impl SizedTable for ReplicatedMap {
+    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
+        grant_bytes(text_len(holder, meta, lease))
+    }
+
+    fn lease_bytes(_: Option<&LeaseId>, _: Option<&CredentialName>) -> usize {
+        LEASE_BYTES
+    }
+
+    fn new_group_bytes(&self, holder: &Holder) -> usize {
+        match holder {
+            Holder::Member(group, _) if !self.grants.groups().contains_key(group) => GROUP_BYTES,
+            Holder::Member(..) | Holder::Owner(..) => 0,
+        }
+    }
+
+    fn replaced_entry(&self, holder: &Holder, meta: &Meta) -> Option<Entry> {
+        let entry = self.grants.entry(holder)?;
+        // A grant keeps its first meta beside the latest one. A tenant that has reached its limit
+        // must not fill the room of the others with such garbage.
+        let has_first_meta = self.grants.slot(holder)?.all().iter().any(|held| held.change.is_none());
+        let makes_garbage = has_first_meta && entry.meta != *meta;
+        let has_much_garbage = 3 * self.grants.charges.garbage > self.bytes();
+        (!(makes_garbage && has_much_garbage)).then_some(entry)
+    }
+
+    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>> {
+        (self.timers.state(lease) == LeaseState::Live).then(|| self.timers.credential(lease))
     }
 }

@@ -11,8 +11,10 @@
 //! - [`visibility`], [`rank`]: which of several grants a node shows
 //! - [`entries`], [`queries`]: what callers see of it
 //! - [`change_log`]: which keys were changed, for those who watch
+//! - [`charges`]: the memory that each credential takes
 
 pub mod change_log;
+pub mod charges;
 pub mod entries;
 pub mod grants;
 pub mod lease_timers;

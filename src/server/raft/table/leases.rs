@@ -261,9 +261,9 @@ impl Leases {
     }
 
     /// Removes a live lease, but not its entries.
-    pub fn end(&mut self, number: u64, at: u64) -> LeaseId {
+    fn end(&mut self, number: u64, at: u64) -> (LeaseId, Lease) {
         let id = self.ids.remove(&number).expect("it is live");
-        self.live.remove(&id);
+        let lease = self.live.remove(&id).expect("it is live");
         self.ended.insert(&id, &at);
         self.ended_at.insert(&at, &id);
         while self.ended_at.len() > ENDED_KEPT_MAX || self.ended_at.bytes() > ENDED_BYTES_MAX {
@@ -271,7 +271,7 @@ impl Leases {
             self.ended_at.remove(&oldest);
             self.ended.remove(&id);
         }
-        id
+        (id, lease)
     }
 
     /// Removes up to so many entries from an ended lease, in order. Returns their keys.
@@ -323,6 +323,7 @@ impl Table {
         }
         let number = self.revision + 1;
         self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
+        self.charges.add_lease(&lease, &credential.cloned());
         events.leases.push(LeaseEvent::Began { number, ttl_ms });
         self.changed(Vec::new(), events);
         Outcome::LeaseCreated { lease, ttl_ms }
@@ -385,7 +386,8 @@ impl Table {
 
     /// Removes a live lease, but not its entries.
     fn remove_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) -> Vec<Change> {
-        let lease = self.leases.end(number, self.revision + 1);
+        let (lease, ended) = self.leases.end(number, self.revision + 1);
+        self.charges.remove_lease(number, &lease, &ended.credential);
         events.leases.push(LeaseEvent::Ended { number });
         Vec::from_iter((*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }))
     }

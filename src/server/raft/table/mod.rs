@@ -7,9 +7,11 @@
 //! - this file: steps, grants, the changes that a step reports, and the check of a foreign table
 //! - [`names`], [`groups`]: registering and joining
 //! - [`leases`]: which entries end with which lease
+//! - [`charges`]: the memory that each credential takes
 //! - [`queries`]: answers to queries
 //! - [`packed`], [`rows`]: the maps that hold all this
 
+mod charges;
 mod groups;
 mod leases;
 mod names;
@@ -19,6 +21,7 @@ mod rows;
 
 use std::slice;
 
+use charges::{Charges, with_overhead};
 use groups::Groups;
 use leases::{Key, Leases, Release};
 use packed::PackedMap;
@@ -30,6 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use super::step::{CommandResult, Step};
 
+pub use charges::GROWTH_FACTOR_MAX;
 pub use leases::{ENDED_KEPT_MAX, LeaseFacts, RELEASES_PER_EVENT_MAX};
 
 /// The greatest revision of a valid table, far from the end of the numbers.
@@ -48,13 +52,33 @@ const CHECKED_LEN_MAX: usize = 512;
 ///   Otherwise a name would outlive its holder, or end with another holder's lease.
 /// - A live lease has the number and the digest of its tokens, by which a holder sees a loss.
 /// - A lease is live or ended, never both. A group exists only while it has members.
+/// - The charges are those of a fresh count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredTable")]
 pub struct Table {
     /// +1 for every change. The token of a grant is its first revision, so that tokens only rise.
     revision: u64,
     names: PackedMap<Name, (Owner, Grant)>,
     groups: Groups,
     leases: Leases,
+    #[serde(skip)]
+    charges: Charges,
+}
+
+/// The fields of a [`Table`] that a snapshot has.
+#[derive(Deserialize)]
+struct StoredTable {
+    revision: u64,
+    names: PackedMap<Name, (Owner, Grant)>,
+    groups: Groups,
+    leases: Leases,
+}
+
+impl From<StoredTable> for Table {
+    fn from(StoredTable { revision, names, groups, leases }: StoredTable) -> Self {
+        let table = Self { revision, names, groups, leases, charges: Charges::default() };
+        Self { charges: table.count_charges(), ..table }
+    }
 }
 
 /// One current grant of a name or membership.
@@ -126,9 +150,7 @@ impl Table {
 
     /// Returns about how much memory the entries and live leases take, in bytes.
     pub fn bytes(&self) -> usize {
-        let rows = self.names.bytes() + self.groups.bytes() + self.leases.bytes();
-        // For the branches, and for the sizes that the allocator rounds up.
-        rows + rows / 4
+        with_overhead(self.names.bytes() + self.groups.bytes() + self.leases.bytes())
     }
 
     /// Returns the entry for the key of a holder.
@@ -163,6 +185,7 @@ impl Table {
         let period = len.next_power_of_two() as u64;
         if len <= CHECKED_LEN_MAX && before / period != self.revision / period {
             assert_eq!(self.check_parts(), Ok(()), "at revision {}", self.revision);
+            assert_eq!(self.charges, self.count_charges(), "at revision {}", self.revision);
         }
     }
 
@@ -253,6 +276,7 @@ impl Table {
 
     /// Counts one revision with these changes.
     fn changed(&mut self, changes: Vec<Change>, events: &mut Events) {
+        changes.iter().for_each(|change| self.charge(change));
         self.revision += 1;
         events.change_sets.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
     }

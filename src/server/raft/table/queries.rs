@@ -66,7 +66,7 @@ impl Table {
         self.leases.shows(grant.lease.as_ref(), || Key::Member(group.clone(), member.clone()))
     }
 
-    fn entry(&self, key: &Key) -> Option<Entry> {
+    pub(super) fn entry(&self, key: &Key) -> Option<Entry> {
         match key {
             Key::Name(name) => self.name(name),
             Key::Member(group, member) => self.member(group, member),

@@ -1,0 +1,62 @@
+//! The bodies that say who uses a server and its registries. All sizes are estimates.
+
+use serde::{Deserialize, Serialize};
+
+/// The usage of both registries, as one server sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UsageBody {
+    /// Null while `cp` has not started on the server, for example on a full disk.
+    pub cp: Option<RegistryUsage>,
+    pub ap: RegistryUsage,
+}
+
+/// The usage of one registry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RegistryUsage {
+    /// The live entries and leases.
+    pub used_bytes: u64,
+    /// The limit that follows from the memory budget and, in `cp`, from the disks.
+    pub limit_bytes: u64,
+    /// The part of `used_bytes` that belongs to no lease, and so to no credential.
+    pub unleased_bytes: u64,
+    /// Data that only waits to be forgotten. It is not a part of `used_bytes`.
+    pub garbage_bytes: u64,
+    /// The credentials that have live leases, largest first.
+    pub credentials: Vec<CredentialUsage>,
+    /// The 20 largest top-level prefixes, largest first.
+    pub prefixes: Vec<PrefixUsage>,
+}
+
+/// The live leases of one credential.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CredentialUsage {
+    /// Null for leases that were created while the servers had no credentials.
+    pub credential: Option<String>,
+    pub leases: u64,
+    /// The size of the leases together with their entries.
+    pub bytes: u64,
+}
+
+/// The names and groups that have the same top-level prefix, with or without leases.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PrefixUsage {
+    /// The text up to and including the first `/`. Empty for all names and groups without one.
+    pub prefix: String,
+    pub names: u64,
+    pub members: u64,
+    pub bytes: u64,
+}
+
+/// The result of revoking one page of a credential's leases.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RevokedLeasesBody {
+    /// The number of leases that this request has revoked.
+    pub revoked: u64,
+    /// The `after` of the next request. Null after the last page.
+    pub next: Option<String>,
+}

@@ -1,0 +1,98 @@
+//! The memory that each credential takes at this node, and the garbage (protocol M2).
+//!
+//! Garbage is kept for the sake of peers, and callers can neither see nor delete it: leases that
+//! are hidden or have ended, with their grants, and the first meta of a grant that has a later one.
+
+use std::collections::BTreeMap;
+
+use quorate_api::{CredentialName, LeaseId};
+
+use super::lease_timers::LeaseState;
+use super::operation::CurrentGrant;
+use crate::room::{LeaseLedger, LeaseUsage};
+
+/// The approximate memory of a grant beside its texts.
+const GRANT_BYTES: usize = 512;
+/// The approximate memory of a group.
+pub const GROUP_BYTES: usize = 1_024;
+/// The approximate memory of a lease with its timers and its list of grants. The list counts even
+/// while it is empty, because moving an entry to another lease is admitted as adding nothing.
+pub const LEASE_BYTES: usize = 2_048;
+
+/// Returns the approximate memory of a grant whose texts have this length.
+pub fn grant_bytes(text_len: usize) -> usize {
+    // Texts count a quarter more, for the sizes that the allocator rounds up.
+    GRANT_BYTES + text_len * 5 / 4
+}
+
+/// The memory of all grants and leases. Each byte is in exactly one of the three public fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MapCharges {
+    pub unleased: usize,
+    pub ledger: LeaseLedger,
+    pub garbage: usize,
+    /// The leases that have timers or grants.
+    leases: BTreeMap<LeaseId, LeaseCharge>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct LeaseCharge {
+    state: LeaseState,
+    credential: Option<CredentialName>,
+    grant_bytes: usize,
+}
+
+impl LeaseCharge {
+    const ABSENT: Self = Self { state: LeaseState::Absent, credential: None, grant_bytes: 0 };
+
+    fn usage(&self) -> LeaseUsage {
+        let bytes = if *self == Self::ABSENT { 0 } else { LEASE_BYTES + self.grant_bytes };
+        LeaseUsage { leases: 1, bytes }
+    }
+}
+
+impl MapCharges {
+    pub fn total(&self) -> usize {
+        self.unleased + self.ledger.bytes() + self.garbage
+    }
+
+    pub fn add_grant(&mut self, held: &CurrentGrant) {
+        self.change_grant(held, |sum, bytes| *sum += bytes);
+    }
+
+    pub fn remove_grant(&mut self, held: &CurrentGrant) {
+        self.change_grant(held, |sum, bytes| *sum -= bytes);
+    }
+
+    fn change_grant(&mut self, held: &CurrentGrant, change: fn(&mut usize, usize)) {
+        // The longer meta is charged, so that nobody can make more garbage than they are charged.
+        let shorter_meta = held.change.as_ref().map_or(0, |later| later.meta.size().min(held.grant.meta.size()));
+        let charged = grant_bytes(held.weight() - shorter_meta);
+        change(&mut self.garbage, grant_bytes(held.weight()) - charged);
+        match &held.grant.lease {
+            None => change(&mut self.unleased, charged),
+            Some(lease) => self.change_lease(lease, |charge| change(&mut charge.grant_bytes, charged)),
+        }
+    }
+
+    pub fn set_lease(&mut self, lease: &LeaseId, state: LeaseState, credential: Option<CredentialName>) {
+        self.change_lease(lease, |charge| (charge.state, charge.credential) = (state, credential));
+    }
+
+    fn change_lease(&mut self, lease: &LeaseId, change: impl FnOnce(&mut LeaseCharge)) {
+        let charge = self.leases.entry(lease.clone()).or_insert(LeaseCharge::ABSENT);
+        let old = charge.clone();
+        change(charge);
+        match charge.state {
+            LeaseState::Live => self.ledger.replace(&charge.credential, LeaseUsage::default(), charge.usage()),
+            LeaseState::Hidden | LeaseState::Absent => self.garbage += charge.usage().bytes,
+        }
+        match old.state {
+            LeaseState::Live => self.ledger.replace(&old.credential, old.usage(), LeaseUsage::default()),
+            LeaseState::Hidden | LeaseState::Absent => self.garbage -= old.usage().bytes,
+        }
+        if *charge == LeaseCharge::ABSENT {
+            self.leases.remove(lease);
+        }
+    }
+}

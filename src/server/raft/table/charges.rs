@@ -1,0 +1,143 @@
+//! The memory that each lease and each credential takes (protocol M2). It follows from the rest of
+//! the table, so a snapshot does not store it.
+
+use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Page};
+
+use super::Table;
+use super::packed::PackedMap;
+use crate::room::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
+
+/// The approximate bytes of rows beside their texts: of an entry, of its binding to a lease, of a
+/// lease, and of a group.
+const ENTRY_ROW_BYTES: usize = 24;
+const BINDING_ROW_BYTES: usize = 36;
+const LEASE_ROW_BYTES: usize = 36;
+const GROUP_ROW_BYTES: usize = 9;
+
+/// The most by which an encoded command grows when it becomes a part of the table.
+pub const GROWTH_FACTOR_MAX: usize = 8;
+
+/// Returns the memory that rows take with the branches of their tree, and with the sizes that the
+/// allocator rounds up.
+pub(super) fn with_overhead(row_bytes: usize) -> usize {
+    row_bytes + row_bytes / 4
+}
+
+/// The sizes of the live leases with their entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Charges {
+    /// The bytes of the entries, by the number of their lease. Leases without entries are absent.
+    entry_bytes: PackedMap<u64, usize>,
+    ledger: LeaseLedger,
+}
+
+impl Charges {
+    pub fn add_lease(&mut self, id: &LeaseId, credential: &Option<CredentialName>) {
+        let bytes = Table::lease_bytes(Some(id), credential.as_ref());
+        self.ledger.replace(credential, LeaseUsage::default(), LeaseUsage { leases: 1, bytes });
+    }
+
+    /// Removes a lease together with its entries, although later steps may release those.
+    pub fn remove_lease(&mut self, number: u64, id: &LeaseId, credential: &Option<CredentialName>) {
+        let bytes = Table::lease_bytes(Some(id), credential.as_ref()) + self.entry_bytes.remove(&number).unwrap_or(0);
+        self.ledger.replace(credential, LeaseUsage { leases: 1, bytes }, LeaseUsage::default());
+    }
+
+    fn change_entries(&mut self, number: u64, credential: &Option<CredentialName>, change: impl Fn(usize) -> usize) {
+        let old = self.entry_bytes.get(&number).unwrap_or(0);
+        let new = change(old);
+        match new {
+            0 => self.entry_bytes.remove(&number),
+            _ => self.entry_bytes.insert(&number, &new),
+        };
+        self.ledger.replace(credential, LeaseUsage { leases: 0, bytes: old }, LeaseUsage { leases: 0, bytes: new });
+    }
+}
+
+fn size_of_entry(entry: &Entry) -> usize {
+    Table::entry_bytes(&entry.holder, &entry.meta, entry.lease.as_ref())
+}
+
+impl Table {
+    pub(crate) fn usage(&self) -> TableUsage {
+        TableUsage { bytes: self.bytes(), garbage: 0, leases: self.charges.ledger.clone() }
+    }
+
+    /// Brings the charges up to date with a change that has just been made.
+    pub(super) fn charge(&mut self, change: &Change) {
+        let (old, new) = match change {
+            Change::Registered { entry, previous } | Change::Updated { entry, previous } => {
+                (previous.as_deref(), Some(entry))
+            }
+            Change::Joined { entry } => (None, Some(entry)),
+            // For any other reason, the entry's charge was removed together with its lease.
+            Change::Ended { entry, reason } | Change::Left { entry, reason } => {
+                ((*reason == EndReason::Given).then_some(entry), None)
+            }
+            Change::LeaseExpired { .. } | Change::Conflict { .. } => (None, None),
+        };
+        if let Some(old) = old {
+            self.change_charge(old, |bytes| bytes - size_of_entry(old));
+        }
+        if let Some(new) = new {
+            self.change_charge(new, |bytes| bytes + size_of_entry(new));
+        }
+    }
+
+    fn change_charge(&mut self, entry: &Entry, change: impl Fn(usize) -> usize) {
+        if let Some(lease) = &entry.lease
+            && let Ok((number, info)) = self.lease_info(lease)
+        {
+            self.charges.change_entries(number, &info.credential, change);
+        }
+    }
+
+    /// Computes the charges from the leases and their entries. The table need not be valid.
+    pub(super) fn count_charges(&self) -> Charges {
+        let mut charges = Charges::default();
+        for info in self.lease_infos(&Page::default()) {
+            charges.add_lease(&info.lease, &info.credential);
+            let Some(number) = self.leases.number(&info.lease) else { continue };
+            // In a damaged table, many leases may have the same number and the same entries.
+            if self.leases.id(number) == Some(info.lease) {
+                let entries = self.leases.keys(number, None).filter_map(|key| self.entry(&key));
+                let bytes = entries.map(|entry| size_of_entry(&entry)).sum();
+                charges.change_entries(number, &info.credential, |_| bytes);
+            }
+        }
+        charges
+    }
+}
+
+impl SizedTable for Table {
+    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
+        let key_len = match holder {
+            Holder::Owner(name, _) => name.as_str().len(),
+            Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
+        };
+        let binding = lease.map_or(0, |_| BINDING_ROW_BYTES + key_len);
+        with_overhead(ENTRY_ROW_BYTES + text_len(holder, meta, lease) + binding)
+    }
+
+    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
+        let id_len = lease.map_or(0, |lease| lease.as_str().len());
+        with_overhead(LEASE_ROW_BYTES + 2 * id_len + credential.map_or(0, |name| name.as_str().len()))
+    }
+
+    fn new_group_bytes(&self, holder: &Holder) -> usize {
+        match holder {
+            Holder::Member(group, _) if !self.groups.contains(group) => {
+                with_overhead(GROUP_ROW_BYTES + group.as_str().len())
+            }
+            Holder::Member(..) | Holder::Owner(..) => 0,
+        }
+    }
+
+    fn replaced_entry(&self, holder: &Holder, _: &Meta) -> Option<Entry> {
+        self.entry_of(holder)
+    }
+
+    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>> {
+        self.lease_info(lease).ok().map(|(_, info)| info.credential)
+    }
+}

@@ -1,0 +1,250 @@
+//! Decides which commands a table has room for (protocol M2).
+//!
+//! The last fifth of a table is its *reserve*. An account may take only as much of the reserve as
+//! it leaves for the others, so one tenant that leaks gets half of it, and the next one a quarter.
+//! These are the dynamic thresholds of Choudhury and Hahne (1998), applied to what an account has
+//! gained since the reserve was last free. A tenant that is merely large is therefore not limited
+//! any sooner than a small one.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use quorate_api::{FailureReason, without_reserve};
+
+use super::growth::Growth;
+use super::usage::{TableAccount, TableUsage};
+
+/// The leases of each credential may gain one of so many parts of the limit even if nothing is
+/// free, as after a heal of two full sides.
+const GUARANTEED_PARTS: usize = 100;
+
+/// The limits of a table, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct TableLimits {
+    /// The room that the accounts share, with the reserve.
+    pub shared: usize,
+    /// The size that no command may take the table beyond, whatever the table consists of.
+    pub ceiling: usize,
+}
+
+impl TableLimits {
+    /// Returns the limits for a share of the memory budget, which allows for twice that share.
+    pub fn of_memory(share: usize) -> Self {
+        Self { shared: share, ceiling: 2 * share }
+    }
+
+    /// Returns the size at which the reserve begins, and at which entries without a lease stop.
+    pub fn unreserved(self) -> usize {
+        without_reserve(self.shared as u64) as usize
+    }
+
+    fn reserve(self) -> usize {
+        self.shared - self.unreserved()
+    }
+
+    /// Returns the room that is free after some growth, or none if the table is overfull then.
+    fn free(self, usage: &TableUsage, growth: usize, unleased_growth: usize) -> Option<usize> {
+        // Entries without a lease pass their limit by their last batch, by a heal, or when the
+        // limit falls. That must not cost the reserve.
+        let unleased = (usage.unleased() + unleased_growth).min(self.unreserved());
+        let leased = usage.leases.bytes() + growth - unleased_growth;
+        Some(self.shared.checked_sub(unleased + leased)?.min(self.ceiling.checked_sub(usage.bytes + growth)?))
+    }
+}
+
+/// Admits commands to one table at one node. Clones share their state, which is not replicated.
+#[derive(Clone, Default)]
+pub struct TableAdmission(Arc<Mutex<AdmissionState>>);
+
+#[derive(Default)]
+struct AdmissionState {
+    /// The fewest bytes that each account was seen with since the reserve was last free. A node
+    /// that has never seen the reserve free assumes zero, which protects the small accounts.
+    baseline: BTreeMap<TableAccount, usize>,
+    /// True if at most one credential can create leases, so that it competes with nobody.
+    has_one_tenant: bool,
+    /// The sum of all reservations.
+    pending: Growth,
+}
+
+/// The room for admitted commands. It has to be kept until they are applied or discarded, because
+/// the commands that are under way together can be larger than the whole reserve.
+pub struct Reservation {
+    admission: TableAdmission,
+    growth: Growth,
+}
+
+impl TableAdmission {
+    /// Notes the present usage, and the number of credentials that may write. To be called a few
+    /// times a second, also at a node that admits nothing at present.
+    pub fn observe(&self, usage: &TableUsage, limits: TableLimits, tenants: usize) {
+        let mut state = self.state();
+        state.has_one_tenant = tenants <= 1;
+        if limits.free(usage, 0, 0) >= Some(limits.reserve()) {
+            let leased = usage.leases.iter().map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
+            state.baseline = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
+        }
+        for (account, baseline) in &mut state.baseline {
+            *baseline = usage.of(account).min(*baseline);
+        }
+    }
+
+    /// Reserves room for some growth, or fails with [`FailureReason::Full`]. `usage` is called
+    /// under the lock, so that it includes the commands whose reservations have just ended.
+    pub fn reserve(
+        &self,
+        growth: Growth,
+        limits: TableLimits,
+        usage: impl FnOnce() -> TableUsage,
+    ) -> Result<Reservation, FailureReason> {
+        let mut state = self.state();
+        let usage = usage();
+        if !growth.0.keys().all(|account| state.may_grow(account, &growth, &usage, limits)) {
+            return Err(FailureReason::Full);
+        }
+        for (account, bytes) in &growth.0 {
+            *state.pending.0.entry(account.clone()).or_default() += bytes;
+        }
+        Ok(Reservation { admission: self.clone(), growth })
+    }
+
+    fn state(&self) -> MutexGuard<'_, AdmissionState> {
+        self.0.lock().expect("no panic while held")
+    }
+}
+
+impl AdmissionState {
+    fn may_grow(&self, account: &TableAccount, growth: &Growth, usage: &TableUsage, limits: TableLimits) -> bool {
+        let total_growth = self.pending.total() + growth.total();
+        let growth_of = |account: &TableAccount| self.pending.of_account(account) + growth.of_account(account);
+        let free = limits.free(usage, total_growth, growth_of(&TableAccount::Unleased));
+
+        let held = usage.of(account) + growth_of(account);
+        let gained = held.saturating_sub(self.baseline.get(account).copied().unwrap_or(0));
+        let leaves_enough = free.is_some_and(|free| {
+            let taken_from_reserve = gained.min(limits.reserve().saturating_sub(free));
+            taken_from_reserve <= free
+        });
+        match account {
+            TableAccount::Unleased => leaves_enough && held - growth.of_account(account) < limits.unreserved(),
+            TableAccount::Leases(_) if gained <= limits.shared / GUARANTEED_PARTS => {
+                usage.bytes + total_growth <= limits.ceiling
+            }
+            TableAccount::Leases(_) if self.has_one_tenant => free.is_some(),
+            TableAccount::Leases(_) => leaves_enough,
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut state = self.admission.state();
+        state.pending.0.retain(|account, bytes| {
+            *bytes -= self.growth.of_account(account);
+            *bytes > 0
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::room::LeaseUsage;
+
+    const LIMITS: TableLimits = TableLimits { shared: 1_000, ceiling: 2_000 };
+    const UNLEASED: &str = "";
+
+    /// A table of which only the sizes exist.
+    #[derive(Default)]
+    struct Sizes {
+        admission: TableAdmission,
+        usage: TableUsage,
+    }
+
+    impl Sizes {
+        fn reserve(&self, name: &str, bytes: usize) -> Option<Reservation> {
+            let account = name.parse().map_or(TableAccount::Unleased, |name| TableAccount::Leases(Some(name)));
+            self.admission.reserve(Growth([(account, bytes)].into()), LIMITS, || self.usage.clone()).ok()
+        }
+
+        fn add(&mut self, name: &str, bytes: usize) {
+            self.usage.bytes += bytes;
+            if let Ok(name) = name.parse() {
+                self.usage.leases.replace(&Some(name), LeaseUsage::default(), LeaseUsage { leases: 1, bytes });
+            }
+        }
+
+        /// Adds bytes to an account until they are rejected, and returns how many it has got.
+        fn leak(&mut self, name: &str, tenants: usize) -> usize {
+            let before = self.usage.bytes;
+            loop {
+                self.admission.observe(&self.usage, LIMITS, tenants);
+                if self.reserve(name, 1).is_none() {
+                    return self.usage.bytes - before;
+                }
+                self.add(name, 1);
+            }
+        }
+    }
+
+    #[test]
+    fn each_tenant_that_leaks_leaves_half_of_the_reserve() {
+        let mut table = Sizes::default();
+        assert_eq!([UNLEASED, "a", "b", "c", "a"].map(|name| table.leak(name, 3)), [800, 100, 50, 25, 0]);
+        let mut table = Sizes::default();
+        assert_eq!(["a", UNLEASED, "b"].map(|name| table.leak(name, 2)), [900, 50, 25]);
+    }
+
+    #[test]
+    fn a_large_tenant_can_still_grow_after_a_smaller_one_has_leaked() {
+        let mut table = Sizes::default();
+        table.add("large", 600);
+        assert_eq!([UNLEASED, "leak", "large"].map(|name| table.leak(name, 2)), [300, 50, 25]);
+    }
+
+    #[test]
+    fn a_large_tenant_can_still_grow_a_little_when_other_nodes_have_admitted_too_much() {
+        let mut table = Sizes::default();
+        table.add("large", 600);
+        table.admission.observe(&table.usage, LIMITS, 2);
+        table.add("leak", 500);
+        assert_eq!(["leak", "large"].map(|name| table.leak(name, 2)), [0, 10]);
+    }
+
+    #[test]
+    fn a_single_tenant_gets_the_whole_table() {
+        let mut table = Sizes::default();
+        assert_eq!([UNLEASED, "a"].map(|name| table.leak(name, 1)), [800, 200]);
+        assert_eq!(Sizes::default().leak("a", 1), 1_000);
+    }
+
+    #[test]
+    fn a_restart_gives_a_tenant_that_leaks_nothing_more() {
+        let mut table = Sizes::default();
+        table.leak("a", 2);
+        table.admission = TableAdmission::default();
+        assert_eq!(["a", "b"].map(|name| table.leak(name, 2)), [0, 50]);
+    }
+
+    #[test]
+    fn commands_that_are_under_way_count() {
+        let table = Sizes::default();
+        let first = table.reserve("a", 900);
+        assert!(first.is_some() && table.reserve("a", 1).is_none() && table.reserve("b", 50).is_some());
+        drop(first);
+        assert!(table.reserve("a", 900).is_some());
+    }
+
+    #[test]
+    fn leases_fit_after_a_heal_and_beside_garbage_but_never_above_the_ceiling() {
+        for (leaked, left) in [(UNLEASED, 100), ("a", 10)] {
+            let mut table = Sizes::default();
+            table.add(leaked, 1_600);
+            assert_eq!([leaked, "b"].map(|name| table.leak(name, 2)), [0, left]);
+        }
+        for (garbage, left) in [(1_000, 1_000), (1_995, 5)] {
+            let usage = TableUsage { bytes: garbage, garbage, ..TableUsage::default() };
+            assert_eq!(Sizes { usage, ..Sizes::default() }.leak("a", 1), left);
+        }
+    }
+}

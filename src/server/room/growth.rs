@@ -1,0 +1,100 @@
+//! Estimates how many bytes commands would add to a table, before they are applied.
+
+use std::collections::BTreeMap;
+
+use quorate_api::{Action, CredentialName, Entry, Holder, LeaseId, Meta};
+
+use super::usage::TableAccount;
+
+/// A table that can say how much memory its parts take. All sizes are estimates in bytes.
+pub trait SizedTable {
+    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize;
+
+    /// Returns the size of a lease without its entries. The id is none if the table will choose it.
+    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize;
+
+    /// Returns the size of the group that a new entry would create, or zero.
+    fn new_group_bytes(&self, holder: &Holder) -> usize;
+
+    /// Returns the present entry whose room a write with this holder and meta would take over.
+    fn replaced_entry(&self, holder: &Holder, meta: &Meta) -> Option<Entry>;
+
+    /// Returns the credential of a lease, which may be none, if the lease is live.
+    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>>;
+}
+
+/// Returns the length of all texts of an entry.
+pub fn text_len(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
+    let holder_len = match holder {
+        Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
+        Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
+    };
+    holder_len + meta.size() + lease.map_or(0, |lease| lease.as_str().len())
+}
+
+/// The bytes by which accounts grow. No account is listed with zero.
+#[derive(Clone, Debug, Default)]
+pub struct Growth(pub(super) BTreeMap<TableAccount, usize>);
+
+impl Growth {
+    /// Returns the growth if all these commands succeed. Deletes among them are not subtracted,
+    /// because a delete may fail. `by` is the caller's credential, unless it may use any lease.
+    pub fn of<'a, T: SizedTable>(
+        actions: impl IntoIterator<Item = &'a Action>,
+        by: Option<&CredentialName>,
+        table: &T,
+    ) -> Self {
+        let mut growth = Self::default();
+        for action in actions {
+            let (account, bytes) = match action {
+                Action::Register { name, owner, meta, lease, .. } => {
+                    entry_growth(&Holder::Owner(name.clone(), owner.clone()), meta, lease.as_ref(), by, table)
+                }
+                Action::Join { group, member, meta, lease } => {
+                    entry_growth(&Holder::Member(group.clone(), member.clone()), meta, lease.as_ref(), by, table)
+                }
+                Action::CreateLease { lease: Some(lease), .. } if table.credential_of(lease).is_some() => continue,
+                Action::CreateLease { lease, credential, .. } => {
+                    (TableAccount::Leases(credential.clone()), T::lease_bytes(lease.as_ref(), credential.as_ref()))
+                }
+                Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => continue,
+            };
+            if bytes > 0 {
+                *growth.0.entry(account).or_default() += bytes;
+            }
+        }
+        growth
+    }
+
+    pub(super) fn of_account(&self, account: &TableAccount) -> usize {
+        self.0.get(account).copied().unwrap_or(0)
+    }
+
+    pub(super) fn total(&self) -> usize {
+        self.0.values().sum()
+    }
+}
+
+fn entry_growth<T: SizedTable>(
+    holder: &Holder,
+    meta: &Meta,
+    lease: Option<&LeaseId>,
+    by: Option<&CredentialName>,
+    table: &T,
+) -> (TableAccount, usize) {
+    let account_of = |lease: Option<&LeaseId>, by: Option<&CredentialName>| match lease {
+        None => TableAccount::Unleased,
+        // The caller comes first, because the command that creates the lease may be under way.
+        Some(lease) => TableAccount::Leases(by.cloned().or_else(|| table.credential_of(lease)?)),
+    };
+    let account = account_of(lease, by);
+    let bytes = T::entry_bytes(holder, meta, lease);
+    // An entry that moves to another account is new there. Otherwise a tenant could pass on its
+    // entries to the account without leases, and take its own part again and again.
+    let replaced = table.replaced_entry(holder, meta).filter(|old| account_of(old.lease.as_ref(), None) == account);
+    let growth = match replaced {
+        Some(old) => bytes.saturating_sub(T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref())),
+        None => bytes + table.new_group_bytes(holder),
+    };
+    (account, growth)
+}

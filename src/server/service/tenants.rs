@@ -1,0 +1,87 @@
+//! The requests by which an admin finds a tenant that leaks, and revokes its leases.
+
+use futures_util::future::join_all;
+use quorate_api::{
+    Action, Answer, Consistency, CredentialName, EndTime, FailureReason, Mode, Outcome, Page, Query, Reply,
+    RevokedLeasesBody, UsageBody,
+};
+use tokio::time::Instant;
+
+use super::audit::{AuditedCall, result_of};
+use super::principal::{Forbidden, Principal};
+use super::{Service, by_deadline};
+use crate::registry::{CommandFailure, CommandOptions, QueryOptions, Registry};
+
+/// The most leases that one request revokes.
+const REVOKE_LEN_MAX: usize = 250;
+
+impl Service {
+    /// Returns who uses the registries. Only admins may ask, because it names other tenants.
+    pub async fn usage(
+        &self,
+        caller: &Principal,
+        deadline: Instant,
+    ) -> Result<Result<UsageBody, FailureReason>, Forbidden> {
+        caller.check_admin_for("see the usage of all tenants")?;
+        let cluster = &self.backends.cluster;
+        let both = async {
+            let cp = match cluster.usage(Mode::Cp, deadline).await {
+                Err(FailureReason::Starting) => None,
+                result => Some(result?),
+            };
+            Ok(UsageBody { cp, ap: cluster.usage(Mode::Ap, deadline).await? })
+        };
+        Ok(by_deadline(deadline, FailureReason::Timeout, both).await)
+    }
+
+    /// Revokes the next page of a credential's leases. The credential need not exist any more.
+    pub async fn revoke_leases_of(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        credential: CredentialName,
+        after: Option<String>,
+        deadline: Instant,
+    ) -> Result<Result<Reply<RevokedLeasesBody>, CommandFailure>, Forbidden> {
+        caller.check_admin_for("revoke all leases of a credential")?;
+        let audited = AuditedCall::of_admin(caller, "revoke all", format!("{mode} leases of {credential}"));
+        let page = Page { after, limit: REVOKE_LEN_MAX, ..Page::default() };
+        let revoking = revoke_page(self.registry(mode), credential, page, deadline);
+        let result = by_deadline(deadline, CommandFailure::Unknown(FailureReason::Timeout), revoking).await;
+        match &result {
+            Ok(reply) => audited.end(format!("{} revoked", reply.value.revoked)),
+            Err(failure) => audited.end(result_of(failure)),
+        }
+        Ok(result)
+    }
+}
+
+async fn revoke_page(
+    registry: &dyn Registry,
+    credential: CredentialName,
+    page: Page,
+    deadline: Instant,
+) -> Result<Reply<RevokedLeasesBody>, CommandFailure> {
+    let consistency = match registry.mode() {
+        Mode::Cp => Consistency::Linearizable,
+        Mode::Ap => Consistency::Local,
+    };
+    let query = Query::Leases { page, of: Some(credential.clone()) };
+    let listed = registry.query(query, &QueryOptions::new(deadline, consistency)).await;
+    let Reply { value, mut revision, provenance } = listed.map_err(|failure| CommandFailure::NotApplied(failure.0))?;
+    let Answer::Leases { leases, next } = value else {
+        return Err(CommandFailure::NotApplied(FailureReason::Internal("the leases were not listed".into())));
+    };
+
+    // On behalf of the credential, because another tenant may have taken a listed id by now.
+    let options = CommandOptions::new(deadline);
+    let revoke = |lease| registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, &options);
+    let mut revoked = 0;
+    for result in join_all(leases.into_iter().map(|info| revoke(info.lease))).await {
+        // Other leases of the page may have been revoked, so no failure is "not applied".
+        let reply = result.map_err(|_| CommandFailure::Unknown(FailureReason::Timeout))?;
+        revoked += u64::from(reply.value == Outcome::Ended(EndTime::Now));
+        revision = reply.revision;
+    }
+    Ok(Reply { value: RevokedLeasesBody { revoked, next }, revision, provenance })
+}

@@ -1,0 +1,92 @@
+//! Locks and members still fit when a client has filled both registries (protocol M2).
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use futures_util::future::try_join_all;
+use quorate_api::{Action, FailureReason, LeaseId, Meta, Mode, Outcome};
+use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of concurrent writers. Together their requests are larger than a small reserve.
+const WRITERS: usize = 8;
+const META_LEN: usize = 16_000;
+/// The instances of a service. They need more than the small part that any credential always gets.
+const INSTANCES: usize = 3;
+const INSTANCE_META_LEN: usize = 8_000;
+
+/// Lowers the share of the tables to so many bytes, fills them, and then hands a lock over and
+/// deploys a service. The tables stay full.
+pub async fn check(cluster: &Cluster, table_bytes: usize) -> anyhow::Result<()> {
+    cluster.simulation.note("THE REGISTRIES ARE FILLED");
+    cluster.nodes.values().for_each(|node| node.limit_tables(table_bytes));
+    let checking = async {
+        // Other nodes may be cut off permanently.
+        let caller = loop {
+            match cluster.leader() {
+                Some(leader) => break &cluster.nodes[&leader].caller,
+                None => sleep(POLL_PERIOD).await,
+            }
+        };
+        for mode in Mode::ALL {
+            try_join_all((0..WRITERS).map(|writer| leak(caller, mode, writer, table_bytes))).await?;
+            for version in ["old", "new"] {
+                deploy(caller, mode, version).await?;
+            }
+        }
+        Ok(())
+    };
+    timeout(TIMEOUT, checking).await.context("no progress: while the registries are full")?
+}
+
+fn meta(len: usize) -> Meta {
+    format!(r#"{{"x":"{}"}}"#, "x".repeat(len)).parse().unwrap()
+}
+
+/// Repeats a command until it is decided. Returns none if the registry has no room for it.
+async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome> {
+    loop {
+        match caller.call(Call::execute(mode, action), &CallOptions::within(CALL_TIMEOUT)).await {
+            Ok(reply) => return Some(reply.value),
+            Err(CommandError::NotApplied(Cause::Server(FailureReason::Full))) => return None,
+            Err(_) => sleep(POLL_PERIOD).await,
+        }
+    }
+}
+
+/// Registers names without a lease until one is rejected.
+async fn leak(caller: &Caller, mode: Mode, writer: usize, table_bytes: usize) -> anyhow::Result<()> {
+    for at in 0..table_bytes / META_LEN {
+        let action = Action::register(format!("leak/{writer}/{at}").parse()?, "leak".parse()?, meta(META_LEN), None);
+        if execute(caller, mode, &action).await.is_none() {
+            return Ok(());
+        }
+    }
+    bail!("a registry exceeds its budget: {mode} rejects no name")
+}
+
+/// Takes a lock and joins a group under a new lease, and then revokes the lease.
+async fn deploy(caller: &Caller, mode: Mode, version: &str) -> anyhow::Result<()> {
+    let id: LeaseId = format!("deploy-{version}").parse()?;
+    let lease = Some(id.clone());
+    let mut actions = vec![
+        Action::CreateLease { lease: lease.clone(), ttl_ms: TIMEOUT.as_millis() as u64, credential: None },
+        Action::register("deploy/lock".parse()?, version.parse()?, Meta::empty(), lease.clone()),
+    ];
+    for instance in 0..INSTANCES {
+        let member = format!("{version}-{instance}").parse()?;
+        let meta = meta(INSTANCE_META_LEN);
+        actions.push(Action::Join { group: "deploy/web".parse()?, member, meta, lease: lease.clone() });
+    }
+    actions.push(Action::RevokeLease { lease: id, by: None });
+
+    for (step, action) in actions.iter().enumerate() {
+        let outcome = execute(caller, mode, action).await;
+        let is_done = !matches!(outcome, None | Some(Outcome::Refused(_)));
+        ensure!(is_done, "a full registry stops a deploy: step {step} in {mode} has the outcome {outcome:?}");
+    }
+    Ok(())
+}
