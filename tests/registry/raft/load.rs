@@ -96,14 +96,17 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     assert!(due.elapsed() < promised, "{:?}", due.elapsed());
 }
 
-/// Registers names until it is stopped, 100 at a time and this many a second, and counts them.
+/// Registers names until it is stopped, this many a second, and counts them.
 async fn write(registry: Arc<RaftRegistry>, writer: u64, per_second: u32, written: Arc<AtomicU64>) {
-    let mut ticks = interval(Duration::from_secs(100) / per_second);
+    // The pause between two batches must be much shorter than the time that a follower needs to
+    // catch up, which is well below a second. Otherwise no write may fall into that time.
+    const BATCH_LEN: u64 = 10 * SCALE as u64;
+    let mut ticks = interval(Duration::from_secs(BATCH_LEN) / per_second);
     for batch in 0.. {
         ticks.tick().await;
-        let names = (0..100).map(|at| register(&format!("w{writer}-{batch}-{at}"), "a")).collect();
+        let names = (0..BATCH_LEN).map(|at| register(&format!("w{writer}-{batch}-{at}"), "a")).collect();
         registry.batch(names, &command_call(20_000)).await.unwrap();
-        written.fetch_add(100, Ordering::Relaxed);
+        written.fetch_add(BATCH_LEN, Ordering::Relaxed);
     }
 }
 
@@ -112,8 +115,8 @@ async fn write(registry: Arc<RaftRegistry>, writer: u64, per_second: u32, writte
 async fn a_new_follower_gets_a_million_names_while_clients_write() {
     let cluster = Cluster::start_tuned(3, |config| {
         config.timing = Timing::default();
-        // As many names as with the defaults, a hundred in each entry.
-        (config.snapshot_every, config.log_kept) = (50 * SCALE as u64, 20 * SCALE as u64);
+        // As many names as with the defaults, if each entry has a hundred.
+        (config.snapshot_every, config.log_kept) = (500, 200);
     });
     let mut cluster = cluster.await;
     let leader = cluster.leader().await;
@@ -129,6 +132,7 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     let mut writers = JoinSet::new();
     (0..4).for_each(|writer| drop(writers.spawn(write(registry.clone(), writer, 125 * SCALE as u32, written.clone()))));
     tokio::time::sleep(Duration::from_secs(15)).await;
+    assert!(cluster.nodes[&leader].log_extent().purged.is_some(), "the newcomer will need a snapshot");
     let (began, before) = (Instant::now(), written.load(Ordering::Relaxed));
     let peer = cluster.newcomer(4).await;
     change_members(&cluster, leader, test_support::clusters::raft::addition(4, &peer)).await.unwrap().unwrap();
