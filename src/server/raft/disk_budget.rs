@@ -132,9 +132,10 @@ impl DiskUsage {
     /// Returns the commands for which this disk has room.
     pub fn room(&self, data: DataSizes) -> DiskRoom {
         let fits_snapshot = self.fits_snapshot(data.snapshot, data.table);
-        // A log that cannot be purged leaves the last space free. The node needs it to resume
-        // once the leader has sent a shorter snapshot.
-        let needs_free = if !fits_snapshot && data.has_long_log { FREE_FOR_DELETES } else { FREE_MIN };
+        // A log that cannot be purged leaves the last space free, and beyond its own share also
+        // the space for sled's slack. The node needs both to take a shorter snapshot of the leader.
+        let slack = if self.log_file > self.log_share() { self.snapshot_growth(data.snapshot, 0) } else { 0 };
+        let needs_free = if !fits_snapshot && data.has_long_log { FREE_FOR_DELETES + slack } else { FREE_MIN };
         if self.free() < needs_free {
             return DiskRoom::Full;
         }
@@ -236,6 +237,16 @@ mod tests {
                 assert_eq!(usage(total, log_file, snapshot_file).room(data), DiskRoom::Table(limit), "{total}");
             }
             assert!(limit > 0, "{total}");
+        }
+    }
+
+    #[test]
+    fn a_log_that_cannot_be_purged_stops_while_a_short_snapshot_still_fits() {
+        let data = DataSizes { table: 40 * MIB, snapshot: 4 * MIB, has_long_log: true };
+        for snapshot_file in [4 * MIB, 12 * MIB, 28 * MIB] {
+            let mut growing = (0..).map(|log| usage(100 * MIB, log * MIB, snapshot_file));
+            let stopped = growing.find(|usage| usage.room(data) == DiskRoom::Full).unwrap();
+            assert!(stopped.fits_snapshot(data.snapshot, MIB), "{stopped:?}");
         }
     }
 
