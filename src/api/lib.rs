@@ -31,6 +31,8 @@
 
 #![warn(unnameable_types)]
 
+#[doc(hidden)]
+pub mod connection_table;
 mod model;
 mod wire;
 

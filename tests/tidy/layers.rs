@@ -7,6 +7,7 @@ use super::{Breach, Source, assert_none, read, sources};
 
 /// The layers of the crates, and which layers of its crate each may import.
 const LAYERS: &[(&str, &[&str])] = &[
+    ("api/connection_table", &[]),
     ("api/model", &[]),
     ("api/wire", &["model"]),
     ("agent/index", &[]),

@@ -1,0 +1,248 @@
+//! The table that decides which connection is closed when a server or an agent has no room.
+//!
+//! There is one rule: anybody may use room that is free, and when none is free, the holder that
+//! has most gives way. A holder is a credential or a source address. The caller keeps the limit,
+//! asks the table for a victim, removes the victim and closes it.
+
+use core::net::{IpAddr, Ipv6Addr};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The time that a new connection has to identify itself, however many others arrive.
+pub const GRACE_MS: u64 = 100;
+
+/// Returns the holder for a source address. One IPv6 machine can use a whole /64 network.
+pub fn source_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) if !address.is_loopback() => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+/// The key of a connection in its table. Keys rise with time, and are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectionId(u64);
+
+/// The way to make room for a connection whose holder is not known yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turnover {
+    Evict(ConnectionId),
+    /// The newcomer has to stay in the listener's queue for this many milliseconds.
+    WaitMs(u64),
+}
+
+/// Open connections by their holders `H`, each with a value `V` that can close it.
+///
+/// A weight is the cost of a connection, for example in bytes, or 1 if all cost the same.
+///
+/// - Every operation on one connection takes logarithmic time, so that a flood stays cheap.
+/// - A holder without connections is forgotten, so that many addresses cannot grow the table.
+#[derive(Debug)]
+pub struct ConnectionTable<H, V> {
+    rows: BTreeMap<ConnectionId, Row<H, V>>,
+    holdings: BTreeMap<H, Holding>,
+    /// The largest holder is last. Among equals, that is the one with the oldest connection.
+    ranking: BTreeSet<Rank>,
+    weight: usize,
+    next_id: u64,
+}
+
+type Rank = (usize, Reverse<ConnectionId>);
+
+#[derive(Debug)]
+struct Row<H, V> {
+    holder: H,
+    weight: usize,
+    since_ms: u64,
+    value: V,
+}
+
+#[derive(Debug, Default)]
+struct Holding {
+    weight: usize,
+    by_age: BTreeSet<ConnectionId>,
+    by_weight: BTreeSet<Rank>,
+}
+
+impl Holding {
+    fn rank(&self) -> Option<Rank> {
+        Some((self.weight, Reverse(*self.by_age.first()?)))
+    }
+}
+
+impl<H, V> Default for ConnectionTable<H, V> {
+    fn default() -> Self {
+        Self { rows: BTreeMap::new(), holdings: BTreeMap::new(), ranking: BTreeSet::new(), weight: 0, next_id: 0 }
+    }
+}
+
+impl<H: Clone + Ord, V> ConnectionTable<H, V> {
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Returns the sum of all weights.
+    pub fn weight(&self) -> usize {
+        self.weight
+    }
+
+    /// Returns each holder in order, with the number of its connections and their weight.
+    pub fn holders(&self) -> impl Iterator<Item = (&H, usize, usize)> {
+        self.holdings.iter().map(|(holder, holding)| (holder, holding.by_age.len(), holding.weight))
+    }
+
+    /// Adds a connection. `now_ms` is the time of any monotonic clock.
+    pub fn insert(&mut self, holder: H, weight: usize, now_ms: u64, value: V) -> ConnectionId {
+        let id = ConnectionId(self.next_id);
+        self.next_id += 1;
+        self.put(id, Row { holder, weight, since_ms: now_ms, value });
+        id
+    }
+
+    /// Removes a connection, unless it has been removed before.
+    pub fn remove(&mut self, id: ConnectionId) -> Option<V> {
+        self.take(id).map(|row| row.value)
+    }
+
+    /// Changes the weight of a connection, unless it has been removed.
+    pub fn set_weight(&mut self, id: ConnectionId, weight: usize) {
+        if let Some(row) = self.take(id) {
+            self.put(id, Row { weight, ..row });
+        }
+    }
+
+    /// Returns the heaviest connection of the largest holder, and the oldest among equals.
+    pub fn victim(&self) -> Option<ConnectionId> {
+        self.largest()?.by_weight.last().map(|(_, Reverse(id))| *id)
+    }
+
+    /// Returns the victim for a newcomer of a known holder. Returns none if that holder would then
+    /// be the largest: the newcomer is rejected, because equals would evict each other forever.
+    pub fn victim_for(&self, holder: &H, weight: usize) -> Option<ConnectionId> {
+        let held = self.holdings.get(holder).map_or(0, |holding| holding.weight);
+        if self.largest()?.weight > held + weight { self.victim() } else { None }
+    }
+
+    /// Makes room among connections that have not identified themselves, unless there are none.
+    ///
+    /// Such a newcomer is never rejected, because an honest client may share its address with an
+    /// attacker. The oldest connection of the largest holder gives way once it has had its
+    /// [`GRACE_MS`]. At least half of the table can turn over in that time.
+    pub fn turnover(&self, now_ms: u64) -> Option<Turnover> {
+        let grace_left = |id: &ConnectionId| (self.rows[id].since_ms + GRACE_MS).saturating_sub(now_ms);
+        let largest = self.largest()?;
+        let mut oldest = largest.by_age.first()?;
+        // Beside an attacker with many addresses, an honest client may be the largest holder.
+        if grace_left(oldest) > 0 && largest.by_age.len() <= self.len() / 2 {
+            oldest = self.rows.keys().next()?;
+        }
+        Some(match grace_left(oldest) {
+            0 => Turnover::Evict(*oldest),
+            left => Turnover::WaitMs(left),
+        })
+    }
+
+    fn largest(&self) -> Option<&Holding> {
+        let (_, Reverse(oldest)) = self.ranking.last()?;
+        Some(&self.holdings[&self.rows[oldest].holder])
+    }
+
+    fn put(&mut self, id: ConnectionId, row: Row<H, V>) {
+        self.change_holding(&row.holder, |holding| {
+            holding.weight += row.weight;
+            holding.by_age.insert(id);
+            holding.by_weight.insert((row.weight, Reverse(id)));
+        });
+        self.weight += row.weight;
+        self.rows.insert(id, row);
+    }
+
+    fn take(&mut self, id: ConnectionId) -> Option<Row<H, V>> {
+        let row = self.rows.remove(&id)?;
+        self.weight -= row.weight;
+        self.change_holding(&row.holder, |holding| {
+            holding.weight -= row.weight;
+            holding.by_age.remove(&id);
+            holding.by_weight.remove(&(row.weight, Reverse(id)));
+        });
+        Some(row)
+    }
+
+    /// Changes a holding, and keeps the ranking in step with it.
+    fn change_holding(&mut self, holder: &H, change: impl FnOnce(&mut Holding)) {
+        let holding = self.holdings.entry(holder.clone()).or_default();
+        if let Some(rank) = holding.rank() {
+            self.ranking.remove(&rank);
+        }
+        change(holding);
+        if let Some(rank) = holding.rank() {
+            self.ranking.insert(rank);
+        } else {
+            self.holdings.remove(holder);
+        }
+        assert_eq!(self.ranking.len(), self.holdings.len(), "each holder has one rank");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a table with one connection for each letter, at intervals of 10 ms.
+    fn table_of(holders: &str) -> ConnectionTable<char, ()> {
+        let mut table = ConnectionTable::default();
+        for (holder, at) in holders.chars().zip(0..) {
+            table.insert(holder, 1, 10 * at, ());
+        }
+        table
+    }
+
+    #[test]
+    fn the_largest_holder_gives_way_until_the_shares_are_equal() {
+        let mut table = table_of("abbbbb");
+        assert_eq!(table.victim_for(&'b', 1), None);
+        assert_eq!(table.victim_for(&'c', 1), Some(ConnectionId(1)));
+        while let Some(victim) = table.victim_for(&'c', 1) {
+            table.remove(victim);
+            table.insert('c', 1, 50, ());
+        }
+        assert_eq!(Vec::from_iter(table.holders()), [(&'a', 1, 1), (&'b', 3, 3), (&'c', 2, 2)]);
+        assert_eq!(table.victim_for(&'b', 1), None);
+    }
+
+    #[test]
+    fn the_heaviest_connection_goes_first_and_nothing_is_left_behind() {
+        let mut table = table_of("aaabb");
+        table.set_weight(ConnectionId(4), 9);
+        assert_eq!((table.victim(), table.weight()), (Some(ConnectionId(4)), 13));
+        while let Some(victim) = table.victim() {
+            table.remove(victim);
+            table.set_weight(victim, 7);
+        }
+        assert_eq!((table.len(), table.weight(), table.holders().count()), (0, 0, 0));
+    }
+
+    #[test]
+    fn a_flood_from_one_address_evicts_only_its_own_connections() {
+        let table = table_of("abbb");
+        assert_eq!(table.turnover(GRACE_MS), Some(Turnover::WaitMs(10)));
+        assert_eq!(table.turnover(GRACE_MS + 10), Some(Turnover::Evict(ConnectionId(1))));
+    }
+
+    #[test]
+    fn a_flood_from_many_addresses_does_not_shorten_the_grace_of_the_largest_holder() {
+        assert_eq!(table_of("abcdee").turnover(GRACE_MS), Some(Turnover::Evict(ConnectionId(0))));
+    }
+
+    #[test]
+    fn an_ipv6_network_is_one_source() {
+        let source = |text: &str| source_of(text.parse().unwrap());
+        assert_eq!(source("2001:db8::1"), source("2001:db8::2:3"));
+        assert_ne!(source("2001:db8::1"), source("2001:db8:0:1::1"));
+        assert_ne!(source("::ffff:10.0.0.1"), source("::ffff:10.0.0.2"));
+    }
+}
