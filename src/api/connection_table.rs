@@ -53,6 +53,7 @@ type Rank = (usize, Reverse<ConnectionId>);
 struct Row<H, V> {
     holder: H,
     weight: usize,
+    is_expendable: bool,
     since_ms: u64,
     value: V,
 }
@@ -61,7 +62,7 @@ struct Row<H, V> {
 struct Holding {
     weight: usize,
     by_age: BTreeSet<ConnectionId>,
-    by_weight: BTreeSet<Rank>,
+    by_weight: BTreeSet<(bool, Rank)>,
 }
 
 impl Holding {
@@ -99,7 +100,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     pub fn insert(&mut self, holder: H, weight: usize, now_ms: u64, value: V) -> ConnectionId {
         let id = ConnectionId(self.next_id);
         self.next_id += 1;
-        self.put(id, Row { holder, weight, since_ms: now_ms, value });
+        self.put(id, Row { holder, weight, is_expendable: false, since_ms: now_ms, value });
         id
     }
 
@@ -115,9 +116,17 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         }
     }
 
-    /// Returns the heaviest connection of the largest holder, and the oldest among equals.
+    /// Marks a connection that its holder loses before all unmarked ones, or removes the mark.
+    pub fn set_expendable(&mut self, id: ConnectionId, is_expendable: bool) {
+        if let Some(row) = self.take(id) {
+            self.put(id, Row { is_expendable, ..row });
+        }
+    }
+
+    /// Returns a connection of the largest holder: an expendable one if there is any, among those
+    /// the heaviest, and among equals the oldest.
     pub fn victim(&self) -> Option<ConnectionId> {
-        self.largest()?.by_weight.last().map(|(_, Reverse(id))| *id)
+        self.largest()?.by_weight.last().map(|(_, (_, Reverse(id)))| *id)
     }
 
     /// Returns the victim for a newcomer of a known holder. Returns none if that holder would then
@@ -155,7 +164,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         self.change_holding(&row.holder, |holding| {
             holding.weight += row.weight;
             holding.by_age.insert(id);
-            holding.by_weight.insert((row.weight, Reverse(id)));
+            holding.by_weight.insert((row.is_expendable, (row.weight, Reverse(id))));
         });
         self.weight += row.weight;
         self.rows.insert(id, row);
@@ -167,7 +176,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         self.change_holding(&row.holder, |holding| {
             holding.weight -= row.weight;
             holding.by_age.remove(&id);
-            holding.by_weight.remove(&(row.weight, Reverse(id)));
+            holding.by_weight.remove(&(row.is_expendable, (row.weight, Reverse(id))));
         });
         Some(row)
     }
@@ -219,6 +228,9 @@ mod tests {
         let mut table = table_of("aaabb");
         table.set_weight(ConnectionId(4), 9);
         assert_eq!((table.victim(), table.weight()), (Some(ConnectionId(4)), 13));
+        table.set_expendable(ConnectionId(0), true);
+        table.set_expendable(ConnectionId(3), true);
+        assert_eq!(table.victim(), Some(ConnectionId(3)));
         while let Some(victim) = table.victim() {
             table.remove(victim);
             table.set_weight(victim, 7);
