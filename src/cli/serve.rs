@@ -46,7 +46,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     let runtime = super::runtime()?;
     let done = runtime.block_on(async {
         let (exit_with_stdin, drain) = (config.exit_with_stdin, config.drain);
-        for warning in config.security.warnings(config.http, config.peer) {
+        for warning in config.warnings() {
             STDERR.line(&format!("warning: {warning}"));
         }
         // Reading the data and finding the cluster get their own, longer timeout, because a node

@@ -10,14 +10,13 @@ const MIB: usize = 1 << 20;
 pub const BUDGET_DEFAULT: usize = 1_024 * MIB;
 /// The smallest budget that leaves something for data.
 pub const BUDGET_MIN: usize = 192 * MIB;
-/// For what does not grow with the data: the program, sled, connections and queues. Long writes
-/// to `cp` at full speed take nearly all of it.
+/// For what does not grow with the data: the program, sled, queues and the first connections.
 const RESERVED: usize = 144 * MIB;
 /// The rest has so many equal parts:
 /// - two for the table of `cp`, which exists twice while a snapshot is written or received;
 /// - two for the table of `ap`, since a heal may join two full sides;
 /// - one for the four histories;
-/// - one for the bodies of requests and answers.
+/// - one for the bodies of requests and for connections, which also get what the histories leave.
 const PARTS: usize = 6;
 /// One credential gets half of the bodies' share, which must hold the longest page or batch.
 const BODY_BYTES_MIN: usize = 8 * MIB;
@@ -25,6 +24,43 @@ const BODY_BYTES_MIN: usize = 8 * MIB;
 const HISTORY_MAX: usize = 40 * MIB;
 /// A follower that lags more is served from disk at little cost.
 const LOG_CACHE_MAX: usize = 4 * MIB;
+/// The part of [`RESERVED`] for authenticated connections.
+const CONNECTIONS_RESERVED: usize = 24 * MIB;
+/// The part of [`RESERVED`] that only unauthenticated connections may use.
+pub const UNAUTHENTICATED_BYTES: usize = 8 * MIB;
+/// The memory of a connection whose buffers have not grown. An idle watch over TLS was measured at
+/// 24 KiB. The rest is for the kernel's socket and for a request in progress.
+pub const CONNECTION_BYTES: usize = 36 * 1024;
+/// The most connections that any budget allows, unless a flag asks for more.
+const CONNECTIONS_MAX: usize = 16_384;
+const SPARE_CONNECTIONS: usize = 256;
+
+/// The limits for the connections of clients.
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectionLimits {
+    /// The number of authenticated connections.
+    pub admitted: usize,
+    /// The number of further connections, which remain for probes and for new clients.
+    pub spare: usize,
+    /// The memory of authenticated connections, with their streams and unsent responses.
+    pub bytes: usize,
+}
+
+impl Default for ConnectionLimits {
+    fn default() -> Self {
+        Budget::default().connections()
+    }
+}
+
+/// Returns the memory for so many connections, of which a fifth is for buffers that have grown.
+pub fn bytes_for_connections(connections: usize) -> usize {
+    connections.saturating_mul(CONNECTION_BYTES / 4 * 5)
+}
+
+/// Returns the number of connections that fit into so many bytes.
+pub fn connections_in(bytes: usize) -> usize {
+    bytes / bytes_for_connections(1)
+}
 
 /// The bytes of memory that a node may use. Clones share what they know of other members.
 #[derive(Clone, Debug)]
@@ -80,7 +116,14 @@ impl Budget {
 
     /// Returns the limit for the bodies of requests, and the one for answers that are not sent yet.
     pub fn bodies(&self) -> usize {
-        (part(self.own) / 2).max(BODY_BYTES_MIN)
+        (part(self.own) / 4).max(BODY_BYTES_MIN)
+    }
+
+    /// Returns the limits for connections. Unsent responses count as part of their connections.
+    pub fn connections(&self) -> ConnectionLimits {
+        let histories = 3 * self.history() + self.log_cache();
+        let bytes = CONNECTIONS_RESERVED + 2 * part(self.own) - histories - self.bodies();
+        ConnectionLimits { admitted: connections_in(bytes).min(CONNECTIONS_MAX), spare: SPARE_CONNECTIONS, bytes }
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock, Weak};
 use std::time::Duration;
 
@@ -30,6 +31,8 @@ const QUEUE_LEN_MAX: usize = 1_024;
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The period in which inboxes without a reader are removed.
 const CLEANUP_PERIOD: Duration = Duration::from_secs(60);
+/// The number of new inboxes after which that happens early: a client can open thousands a second.
+const CLEANUP_AFTER_OPENED: usize = 1_024;
 
 /// Sends and delivers the messages of one node. Its tasks end when it is dropped.
 pub struct MessageRouter {
@@ -226,13 +229,19 @@ type OwnerInboxes = BTreeMap<String, Vec<Weak<InboxQueue>>>;
 
 /// The inboxes that are read at this node.
 #[derive(Default)]
-struct Inboxes(RwLock<BTreeMap<Mode, OwnerInboxes>>);
+struct Inboxes {
+    by_mode: RwLock<BTreeMap<Mode, OwnerInboxes>>,
+    opened: AtomicUsize,
+}
 
 impl Inboxes {
     /// Opens one more inbox of this owner.
     fn open(&self, mode: Mode, owner: &str) -> InboxReader {
+        if self.opened.fetch_add(1, Ordering::Relaxed).is_multiple_of(CLEANUP_AFTER_OPENED) {
+            self.remove_unread();
+        }
         let (inbox, queue) = InboxReader::new();
-        let mut inboxes = self.0.write().expect("no panic while held");
+        let mut inboxes = self.by_mode.write().expect("no panic while held");
         let queues = inboxes.entry(mode).or_default().entry(owner.to_owned()).or_default();
         queues.retain(|queue| queue.strong_count() > 0);
         queues.push(Arc::downgrade(&queue));
@@ -240,19 +249,19 @@ impl Inboxes {
     }
 
     fn is_read(&self, mode: Mode, owner: &str) -> bool {
-        let inboxes = self.0.read().expect("no panic while held");
+        let inboxes = self.by_mode.read().expect("no panic while held");
         inboxes.get(&mode).is_some_and(|owners| owners.contains_key(owner))
     }
 
     /// Puts a message into every inbox of this owner. Returns how many took it.
     fn deliver(&self, mode: Mode, owner: &str, message: &Arc<InboxMessage>) -> u64 {
-        let inboxes = self.0.read().expect("no panic while held");
+        let inboxes = self.by_mode.read().expect("no panic while held");
         let Some(queues) = inboxes.get(&mode).and_then(|owners| owners.get(owner)) else { return 0 };
         queues.iter().filter_map(Weak::upgrade).map(|queue| u64::from(queue.put(message))).sum()
     }
 
     fn remove_unread(&self) {
-        let mut inboxes = self.0.write().expect("no panic while held");
+        let mut inboxes = self.by_mode.write().expect("no panic while held");
         for owners in inboxes.values_mut() {
             owners.retain(|_, queues| {
                 queues.retain(|queue| queue.strong_count() > 0);

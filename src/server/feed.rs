@@ -7,7 +7,7 @@
 
 #![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -37,6 +37,10 @@ struct Ring<E> {
     weight_max: usize,
     weigh: fn(&E) -> usize,
     age: HistoryAge,
+    /// The total weight of all events that were ever appended.
+    appended: u64,
+    /// The value of `appended` at the creation of each [`StatePin`], oldest first.
+    pins: BTreeMap<u64, u64>,
 }
 
 /// The error for an event that the history no longer has.
@@ -88,7 +92,18 @@ impl<E> Feed<E> {
     /// kept whatever its weight.
     pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
         let (events, len_max, age) = (VecDeque::new(), len_max.max(1), HistoryAge::default());
-        let ring = Ring { events, first: next, began: next, len_max, weight: 0, weight_max, weigh, age };
+        let ring = Ring {
+            events,
+            first: next,
+            began: next,
+            len_max,
+            weight: 0,
+            weight_max,
+            weigh,
+            age,
+            appended: 0,
+            pins: BTreeMap::new(),
+        };
         Self { ring: Arc::new(Mutex::new(ring)), readers: Arc::new(Mutex::new(Readers::new(next))) }
     }
 
@@ -104,7 +119,9 @@ impl<E> Feed<E> {
     pub fn append(&self, events: impl IntoIterator<Item = E>) {
         let mut ring = self.ring();
         for event in events {
-            ring.weight += (ring.weigh)(&event);
+            let weight = (ring.weigh)(&event);
+            ring.weight += weight;
+            ring.appended += weight as u64;
             ring.events.push_back(Arc::new(event));
             while ring.events.len() > ring.len_max || (ring.weight > ring.weight_max && ring.events.len() > 1) {
                 ring.drop_oldest();
@@ -132,6 +149,8 @@ impl<E> Feed<E> {
     pub fn restart(&self, next: u64) {
         let mut ring = self.ring();
         ring.events.clear();
+        // The new state shares nothing with the copies that watches hold.
+        ring.appended += u64::from(u32::MAX);
         (ring.first, ring.began, ring.weight) = (next, next, 0);
         drop(ring);
         let mut readers = self.readers();
@@ -147,12 +166,57 @@ impl<E> Feed<E> {
 
     /// Returns up to `max` events from this number on.
     pub fn read(&self, from: u64, max: usize) -> Result<Vec<Arc<E>>, Gone> {
+        self.read_within(from, max, usize::MAX)
+    }
+
+    /// Returns up to `max` events whose weight is within a limit, but the first one in any case.
+    fn read_within(&self, from: u64, max: usize, weight_max: usize) -> Result<Vec<Arc<E>>, Gone> {
         let ring = self.ring();
         // A number after the end is from before a restart.
         if !(ring.first..=ring.next()).contains(&from) {
             return Err(Gone { first: ring.first, replaced: from < ring.began || from > ring.next() });
         }
-        Ok(ring.events.iter().skip((from - ring.first) as usize).take(max).cloned().collect())
+        let mut events = Vec::new();
+        let mut weight = 0;
+        for event in ring.events.iter().skip((from - ring.first) as usize).take(max) {
+            weight += (ring.weigh)(event);
+            if weight > weight_max && !events.is_empty() {
+                break;
+            }
+            events.push(event.clone());
+        }
+        Ok(events)
+    }
+
+    /// Notes that a reader holds a copy of the present state, until the result is dropped.
+    pub fn pin_state(&self) -> StatePin<E> {
+        let mut ring = self.ring();
+        let id = ring.pins.last_key_value().map_or(0, |(last, _)| last + 1);
+        let appended = ring.appended;
+        ring.pins.insert(id, appended);
+        StatePin { feed: self.clone(), id }
+    }
+}
+
+/// A reader's copy of the state. It costs nothing at first, but keeps alive what events replace.
+pub struct StatePin<E> {
+    feed: Feed<E>,
+    id: u64,
+}
+
+impl<E> StatePin<E> {
+    /// Returns the weight of the events between this copy and the next younger one. Copies share
+    /// the rest, so the sum over all of them counts each replaced entry once.
+    pub fn replaced_weight(&self) -> usize {
+        let ring = self.feed.ring();
+        let until = ring.pins.range(self.id + 1..).next().map_or(ring.appended, |(_, appended)| *appended);
+        usize::try_from(until - ring.pins[&self.id]).unwrap_or(usize::MAX)
+    }
+}
+
+impl<E> Drop for StatePin<E> {
+    fn drop(&mut self) {
+        self.feed.ring().pins.remove(&self.id);
     }
 }
 
@@ -173,6 +237,9 @@ impl<E> Ring<E> {
 const PAUSE_PER_READER: Duration = Duration::from_micros(150);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The bytes of events that a reader takes at once. A stalled reader keeps them alive after the
+/// history has dropped them.
+const READ_BYTES_MAX: usize = 64 * 1024;
 /// The value of [`Mark::first`] if no new event is wanted.
 const NONE: u64 = u64::MAX;
 
@@ -351,7 +418,7 @@ impl Reader {
         if self.next == self.end {
             return Ok(Vec::new());
         }
-        let events = self.feed.read(self.next, max.min((self.end - self.next) as usize))?;
+        let events = self.feed.read_within(self.next, max.min((self.end - self.next) as usize), READ_BYTES_MAX)?;
         self.next += events.len() as u64;
         Ok(events)
     }

@@ -11,12 +11,14 @@ use quorate_api::{InboxMessage, Mode, Recipient, Reply};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::registry::CommandFailure;
+use crate::registry::{CommandFailure, StreamBacklog};
 
 /// The most messages that wait for one reader. Later ones are lost, and the reader gets a gap.
 pub const INBOX_LEN_MAX: usize = 256;
 /// The most bytes of messages that wait for one reader.
 pub const INBOX_BYTES_MAX: usize = 1024 * 1024;
+/// The size of a message without its text, if its recipient has the longest name.
+const MESSAGE_BYTES: usize = 640;
 
 /// Sends messages, and opens inboxes.
 #[async_trait]
@@ -79,6 +81,16 @@ impl InboxReader {
     pub fn only(self, filter: impl Fn(&Recipient) -> bool + Send + 'static) -> Self {
         *self.queue.waiting() = Waiting { filter: Some(Box::new(filter)), ..Waiting::default() };
         self
+    }
+
+    /// Returns the measure of the messages that wait. It does not keep the inbox open.
+    pub fn backlog(&self) -> StreamBacklog {
+        let queue = Arc::downgrade(&self.queue);
+        Arc::new(move || {
+            let Some(queue) = queue.upgrade() else { return 0 };
+            let waiting = queue.waiting();
+            waiting.bytes + waiting.deliveries.len() * MESSAGE_BYTES
+        })
     }
 
     /// Returns the next message. A cancelled call loses nothing.

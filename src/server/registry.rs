@@ -1,5 +1,7 @@
 //! The trait that both registries implement, and the options and results of its calls.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Outcome,
@@ -74,12 +76,20 @@ impl KeepAlive {
     }
 }
 
+/// A function that returns the bytes which a stream keeps alive because its reader lags.
+pub type StreamBacklog = Arc<dyn Fn() -> usize + Send + Sync>;
+
 /// The messages of a watch.
 #[async_trait]
 pub trait WatchStream: Send {
     /// Returns the next message. None after an `Overflow` event, or when the node stops. A
     /// cancelled call loses nothing.
     async fn next(&mut self) -> Option<WatchMessage>;
+
+    /// Returns the measure of the watch's memory, if that can grow while nobody reads the watch.
+    fn backlog(&self) -> Option<StreamBacklog> {
+        None
+    }
 }
 
 /// Why a watch did not begin.

@@ -110,17 +110,22 @@ fn a_node_with_1024_descriptors_lives_and_writes_beside_1100_idle_connections() 
     let mut node = limited.stdin(piped()).stdout(piped()).stderr(piped()).spawn().unwrap();
     nodes.wait_ready(0);
     let mut early = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    let idle = (0..1_100).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect::<Vec<_>>();
+    let mut early_lines = BufReader::new(early.try_clone().unwrap()).lines().map(Result::unwrap);
+    early.write_all(request("HEAD /livez", "").as_bytes()).unwrap();
+    assert!(early_lines.any(|line| line.is_empty()));
+    let ports = [port, nodes.ports[0].1].repeat(1_100);
+    let idle = ports.iter().map(|port| TcpStream::connect(("127.0.0.1", *port)).unwrap()).collect::<Vec<_>>();
     assert_eq!(http(port, "GET", "/livez", "").unwrap().status, 200);
-    assert_eq!(http(port, "GET", "/v1/cp/names", "").unwrap().status, 429);
+    assert_eq!(http(port, "GET", "/v1/cp/names", "").unwrap().status, 200);
     let metrics = http(port, "GET", "/metrics", "").unwrap().body;
     for line in ["quorate_http_connections_limit 512", "process_max_fds 1024", "\nprocess_open_fds "] {
         assert!(metrics.contains(line), "{line}");
     }
     early.write_all(request("PUT /v1/cp/names/a", r#"{"owner":"o"}"#).as_bytes()).unwrap();
-    assert_eq!(BufReader::new(early).lines().next().unwrap().unwrap(), "HTTP/1.1 201 Created");
+    assert_eq!(early_lines.next().unwrap(), "HTTP/1.1 201 Created");
     drop((idle, node.stdin.take()));
-    assert!(stderr(&node.wait_with_output().unwrap()).contains("leaves room for 512 client connections"));
+    let log = stderr(&node.wait_with_output().unwrap());
+    assert!(log.contains("leaves room for 512 client connections") && !log.contains("Too many open files"), "{log}");
 }
 
 #[test]

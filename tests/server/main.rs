@@ -23,6 +23,8 @@ mod durability;
 mod ended_entries;
 mod examples;
 #[cfg(target_os = "linux")]
+mod fair_shares;
+#[cfg(target_os = "linux")]
 mod firewall;
 mod founding;
 mod health;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::nodes::{Nodes, http, quorate, stderr};
 
 /// Returns a line of a process's status, in MiB.
-fn mebibytes(pid: u32, field: &str) -> u64 {
+pub fn mebibytes(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
     line.trim_matches(|c: char| !c.is_ascii_digit()).parse::<u64>().unwrap() / 1_024

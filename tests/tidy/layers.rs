@@ -33,8 +33,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/gossip", &["budget", "room", "registry", "cluster", "feed", "net", "panics", "world"]),
     ("server/raft", &["budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "world"]),
     ("server/delivery", &["registry", "messages", "net"]),
-    ("server/service", &["registry", "messages", "cluster", "metrics"]),
-    ("server/http", &["registry", "messages", "cluster", "service", "metrics", "panics", "live_page", "world"]),
+    ("server/service", &["budget", "registry", "messages", "cluster", "metrics"]),
+    (
+        "server/http",
+        &["budget", "registry", "messages", "cluster", "service", "metrics", "panics", "live_page", "world"],
+    ),
     (
         "server/node",
         &[

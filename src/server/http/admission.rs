@@ -12,11 +12,11 @@ use axum::http::{Response, StatusCode, Uri};
 use futures_util::FutureExt;
 use quorate_api::Code;
 use quorate_api::host::{is_allowed, is_same_name, without_port};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 
 use super::HttpState;
 use super::rejection::Rejection;
-use crate::service::{Principal, Usage};
+use crate::service::{OpenConnections, Principal, StreamTicket, Usage};
 
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, Quorate-Revision, \
@@ -68,8 +68,9 @@ impl Permit {
         Self { limits: limits.clone(), caller: caller.clone(), taken: Usage::default() }
     }
 
-    /// Takes an amount, and returns whether it is within the limit and within half of the limit for
-    /// one credential. The amount is taken in any case.
+    /// Takes an amount, and returns whether it is within the limit. The amount is taken in any
+    /// case. A request that has begun cannot be evicted, so a credential gets only half of what
+    /// the others leave.
     pub fn take(&self, resource: Resource, amount: usize) -> bool {
         let at = resource as usize;
         let add = |usage: &Usage| usage.0[at].fetch_add(amount, Ordering::Relaxed) + amount;
@@ -77,7 +78,7 @@ impl Permit {
         let max = self.limits.max[at];
         let all = add(&self.limits.taken);
         let own = self.caller.usage().map_or(0, add);
-        all <= max && own <= max.div_ceil(2)
+        all <= max && own <= (max - all.saturating_sub(own)).div_ceil(2)
     }
 
     /// Takes an amount, or refuses the request.
@@ -130,33 +131,31 @@ pub(super) enum StreamKind {
 }
 
 /// The open streams of a server: answers that end with the server, or when their caller hangs up.
-#[derive(Debug)]
 pub(super) struct Streams {
-    permits: Arc<Semaphore>,
+    connections: Arc<OpenConnections>,
+    max: usize,
     /// Each has one more reference than there are open streams of its kind.
     open: [Arc<()>; 2],
     stop: watch::Sender<bool>,
 }
 
 /// The right to one open stream.
-#[derive(Debug)]
 pub(super) struct StreamPermit {
     stop: watch::Receiver<bool>,
-    _permit: OwnedSemaphorePermit,
+    pub ticket: StreamTicket,
     _open: Arc<()>,
 }
 
 impl Streams {
-    pub fn new(max: usize) -> Self {
-        let permits = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
-        Self { permits, open: Default::default(), stop: watch::Sender::new(false) }
+    pub fn new(connections: Arc<OpenConnections>, max: usize) -> Self {
+        Self { connections, max, open: Default::default(), stop: watch::Sender::new(false) }
     }
 
     /// Returns a permit for one more stream, or refuses the request.
-    pub fn acquire(&self, kind: StreamKind) -> Result<StreamPermit, Rejection> {
-        let permit = self.permits.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| Rejection::overloaded("there are as many streams as this server allows"))?;
-        Ok(StreamPermit { stop: self.stop.subscribe(), _permit: permit, _open: self.open[kind as usize].clone() })
+    pub fn acquire(&self, kind: StreamKind, caller: &Principal) -> Result<StreamPermit, Rejection> {
+        let ticket = self.connections.open_stream(caller, self.max);
+        let ticket = ticket.ok_or_else(|| Rejection::overloaded("there are as many streams as this server allows"))?;
+        Ok(StreamPermit { stop: self.stop.subscribe(), ticket, _open: self.open[kind as usize].clone() })
     }
 
     /// Returns the number of open streams of a kind.

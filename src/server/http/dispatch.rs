@@ -16,12 +16,19 @@ use super::request::HttpRequest;
 use super::response::{discard_body, is_command, method_not_allowed, no_such_route};
 use super::route::Handler;
 use super::{ApiContext, auth};
-use crate::service::Principal;
+use crate::service::{ConnectionTicket, Principal};
 
 const MODE: HeaderName = HeaderName::from_static(header::MODE);
 const NODE: HeaderName = HeaderName::from_static(header::NODE);
 /// The longest answer that is not counted: its connection has a buffer of this size anyway.
 const SHORT_ANSWER_LEN: u64 = 4 * 1024;
+
+/// The connection over which a request has come.
+#[derive(Clone, Copy)]
+pub(super) struct RequestSource<'a> {
+    pub address: Option<IpAddr>,
+    pub ticket: &'a ConnectionTicket,
+}
 
 /// The place that the router sends a request to. Requests without a route have one too, since they
 /// pass admission and are counted like all others.
@@ -46,7 +53,7 @@ pub(super) enum Destination {
 }
 
 impl Endpoint {
-    pub async fn answer(&self, request: Request<Body>, from: Option<IpAddr>) -> Response<Body> {
+    pub async fn answer(&self, request: Request<Body>, from: Option<RequestSource<'_>>) -> Response<Body> {
         let context = &*self.context;
         let (head, mut body) = request.into_parts();
         let origin = head.headers.get(ORIGIN);
@@ -56,10 +63,13 @@ impl Endpoint {
                 let response = self.call(&head, &mut body, &caller, &permit).await;
                 // A batch has reserved room for its answer, which must not count twice.
                 drop(permit);
-                if response.extensions().get() == Some(&Code::Forbidden) {
-                    context.state.service.refused_callers().add(&caller);
+                let response = self.limit_answer(response, &head, &caller);
+                match response.extensions().get() {
+                    Some(Code::Forbidden) => context.state.service.refused_callers().add(&caller),
+                    Some(Code::Overloaded) => context.state.service.connections().note_rejection(&caller),
+                    Some(_) | None => {}
                 }
-                self.limit_answer(response, &head, &caller)
+                response
             }
             Err(refused) => *refused,
         };
@@ -80,7 +90,7 @@ impl Endpoint {
     fn admit(
         &self,
         head: &Parts,
-        from: Option<IpAddr>,
+        from: Option<RequestSource<'_>>,
         origin_is_known: bool,
     ) -> Result<(Principal, Permit), Box<Response<Body>>> {
         let Parts { method, uri, headers, .. } = head;
@@ -93,17 +103,29 @@ impl Endpoint {
             }
         }
         self.context.cluster_id.check(headers).map_err(|rejection| Box::new(rejection.respond(method)))?;
+        let address = from.and_then(|from| from.address);
         let caller = match auth::authenticate(&self.context.state.service, head) {
-            Ok(caller) => caller.at(from),
-            Err(_) if auth::is_public(uri.path()) => Principal::unknown(),
+            Ok(caller) => caller.at(address),
+            // These requests are bounded by their connections. If they counted, callers without an
+            // access token could use up the requests of all others.
+            Err(_) if auth::is_public(uri.path()) => {
+                return Ok((Principal::unknown(), Permit::new(&self.context.limits, &Principal::unknown())));
+            }
             Err(error) => {
-                self.context.state.service.refused_callers().add(&Principal::unknown().at(from));
+                self.context.state.service.refused_callers().add(&Principal::unknown().at(address));
                 return Err(Box::new(error.respond(method)));
             }
         };
         let permit = Permit::new(&self.context.limits, &caller);
-        match permit.take_or_refuse(Resource::Requests, 1) {
-            Err(rejection) if !admission::is_unlimited(uri.path()) => Err(Box::new(rejection.respond(method))),
+        let admitted = match from.is_none_or(|from| from.ticket.admit(&caller)) {
+            true => permit.take_or_refuse(Resource::Requests, 1),
+            false => Err(Rejection::overloaded("this node holds as many connections as it may; nothing was begun")),
+        };
+        match admitted {
+            Err(rejection) if !admission::is_unlimited(uri.path()) => {
+                self.context.state.service.connections().note_rejection(&caller);
+                Err(Box::new(rejection.respond(method)))
+            }
             Ok(()) | Err(_) => Ok((caller, permit)),
         }
     }

@@ -81,9 +81,9 @@ async fn send_to(
 async fn inbox(request: &HttpRequest<'_>) -> HandlerResult {
     request.deadline()?;
     let owner = request.segment(&OWNER)?;
-    let permit = request.context.streams.acquire(StreamKind::Inbox)?;
+    let permit = request.context.streams.acquire(StreamKind::Inbox, request.caller)?;
     let inbox = request.service().open_inbox(request.caller, request.mode, &owner)?;
-    Ok(request.event_stream(permit, events(inbox).map(Bytes::from)))
+    Ok(request.event_stream(permit, Some(inbox.backlog()), events(inbox).map(Bytes::from)))
 }
 
 fn events(inbox: InboxReader) -> impl Stream<Item = Vec<u8>> + Send {

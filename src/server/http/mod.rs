@@ -2,6 +2,7 @@
 //!
 //! - [`mod@serve`]: connections and their timeouts, and answers while the node starts
 //! - [`socket`]: the timeouts of a connection's socket, and how it is closed
+//! - [`buffers`]: the memory that a connection holds
 //! - [`mod@router`]: the table of routes
 //! - [`dispatch`]: the way of a request through admission to its handler
 //! - [`admission`]: web pages that may call, and limits on requests, bytes and streams
@@ -18,6 +19,7 @@
 mod admission;
 mod auth;
 mod batch;
+mod buffers;
 mod calls;
 mod cluster;
 mod cluster_id;
@@ -52,7 +54,7 @@ use self::cluster_id::ClusterIdHeader;
 pub use self::messages::message_body;
 use self::page::LivePage;
 pub use self::router::{HttpApi, router};
-pub use self::serve::{ApiSlot, MAX_CONNECTIONS_DEFAULT, ServeOptions, serve, serve_with};
+pub use self::serve::{ApiSlot, ServeOptions, serve, serve_with};
 use self::watch::ChangeCache;
 use crate::metrics::requests::RequestCounts;
 use crate::service::Service;
@@ -60,7 +62,7 @@ use crate::service::Service;
 /// The default limit for requests at once.
 pub const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
 
-/// The default limit for streams at once.
+/// A limit of streams for an API without a node, whose budget would give one.
 pub const MAX_STREAMS_DEFAULT: usize = 4_096;
 
 /// The service behind the API, and the settings of the API.
@@ -110,7 +112,7 @@ impl ApiContext {
         Self {
             node: HeaderValue::from(state.node),
             cluster_id: ClusterIdHeader::new(&state.cluster_id),
-            streams: Streams::new(state.max_streams),
+            streams: Streams::new(state.service.connections().clone(), state.max_streams),
             limits: Limits::new(state.max_in_flight, state.max_body_bytes),
             page: LivePage::new(state.control),
             requests: Arc::new(RequestCounts::new(paths)),

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
@@ -121,7 +120,7 @@ async fn backup(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(match request.service().backup(request.caller, request.deadline()?).await? {
         Ok(Backup { revision, len, mut pieces }) => {
             let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
-            let mut response = request.stream(BINARY, Body::from_stream(pieces), Arc::default());
+            let mut response = request.stream(BINARY, Body::from_stream(pieces), request.stream_handle());
             let headers = response.headers_mut();
             headers.insert(CONTENT_LENGTH, HeaderValue::from(len));
             headers.insert(HeaderName::from_static(header::REVISION), HeaderValue::from(revision));

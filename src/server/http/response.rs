@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use tokio::time::timeout;
 use super::admission::StreamPermit;
 use super::rejection::Rejection;
 use super::request::{BODY_LEN_MAX, HttpRequest};
-use crate::registry::{CommandFailure, QueryFailure, WatchFailure};
+use crate::registry::{CommandFailure, QueryFailure, StreamBacklog, WatchFailure};
 use crate::service::Revocation;
 
 const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
@@ -38,6 +39,9 @@ const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering")
 
 /// The bytes of events after which no more are added to one write.
 const GATHERED_LEN_MAX: usize = 16 * 1024;
+/// The copies that a watch keeps of each name or prefix in its filter, and their overhead in bytes.
+const FILTER_COPIES: usize = 4;
+const FILTER_ITEM_BYTES: usize = 400;
 /// The time for a body that nobody has read to arrive, so that its connection can be used again.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest silence of a stream, so that both sides notice when the other one is gone.
@@ -146,16 +150,35 @@ pub(super) struct StreamHandle {
     /// Asks the stream to send something soon, as its reader has closed its side. Only a write
     /// shows whether the reader has gone, or still reads.
     pub probe: Arc<Notify>,
+    /// Notified when the stream has to give way to another caller's.
+    pub evicted: Arc<Notify>,
+    /// The length of the longest chunk since the connection had last sent everything.
+    pub longest_chunk: Arc<AtomicUsize>,
+    pub filter_bytes: usize,
+    pub backlog: Option<StreamBacklog>,
 }
 
 impl HttpRequest<'_> {
+    /// Returns the handle for a stream that has no backlog and takes no permit.
+    pub fn stream_handle(&self) -> StreamHandle {
+        let filter = self.head.uri.query().unwrap_or_default().split('&');
+        StreamHandle {
+            revocation: self.service().revocation(self.caller),
+            probe: Arc::default(),
+            evicted: Arc::default(),
+            longest_chunk: Arc::default(),
+            filter_bytes: filter.map(|item| FILTER_ITEM_BYTES + FILTER_COPIES * item.len()).sum(),
+            backlog: None,
+        }
+    }
+
     /// Returns an answer that is sent piece by piece. It is cut off if its token is revoked.
-    pub fn stream(&self, content_type: &'static str, body: Body, probe: Arc<Notify>) -> Response<Body> {
+    pub fn stream(&self, content_type: &'static str, body: Body, handle: StreamHandle) -> Response<Body> {
         let mut response = typed(200, content_type, body);
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response.headers_mut().insert(PROXY_BUFFERING, HeaderValue::from_static("no"));
         close_after(&mut response);
-        response.extensions_mut().insert(StreamHandle { revocation: self.service().revocation(self.caller), probe });
+        response.extensions_mut().insert(handle);
         response
     }
 
@@ -167,11 +190,16 @@ impl HttpRequest<'_> {
     pub fn event_stream(
         &self,
         permit: StreamPermit,
+        backlog: Option<StreamBacklog>,
         events: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Response<Body> {
-        let probe = Arc::new(Notify::new());
-        let events: Pin<Box<dyn Stream<Item = Bytes> + Send>> = Box::pin(gather(events));
-        let state = (permit, events, probe.clone(), HEARTBEAT);
+        let handle = StreamHandle { evicted: permit.ticket.evicted.clone(), backlog, ..self.stream_handle() };
+        let longest_chunk = handle.longest_chunk.clone();
+        let events = gather(events).inspect(move |chunk| {
+            longest_chunk.fetch_max(chunk.len(), Ordering::Relaxed);
+        });
+        let events: Pin<Box<dyn Stream<Item = Bytes> + Send>> = Box::pin(events);
+        let state = (permit, events, handle.probe.clone(), HEARTBEAT);
         let chunks = stream::unfold(state, |(mut permit, mut events, probe, silence)| async move {
             let (comment, longer) = (Bytes::from_static(COMMENT), HEARTBEAT.min(silence * 2));
             let (chunk, silence) = tokio::select! {
@@ -186,7 +214,7 @@ impl HttpRequest<'_> {
             Some((chunk, (permit, events, probe, silence)))
         });
         let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
-        self.stream("text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)), probe)
+        self.stream("text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)), handle)
     }
 }
 

@@ -4,20 +4,20 @@
 //! lookup in `ap` took an eighth more instructions.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use quorate_api::Mode;
 
-use super::dispatch::{Destination, Endpoint};
+use super::dispatch::{Destination, Endpoint, RequestSource};
 use super::rejection::Rejection;
 use super::route::Route;
 use super::{
     ApiContext, HttpState, admission, batch, cluster, groups, health, leases, messages, names, nodes, openapi, page,
     watch,
 };
+use crate::service::OpenConnections;
 
 /// Builds the API.
 pub fn router(state: HttpState) -> HttpApi {
@@ -106,11 +106,15 @@ impl HttpApi {
         Err(problem.detail.unwrap_or(problem.title).into_owned())
     }
 
-    /// Answers a request that has come from this address.
-    pub(super) async fn answer_from(&self, request: Request<Body>, from: Option<IpAddr>) -> Response<Body> {
+    /// Answers a request that has come over a connection, or else from within the process.
+    pub(super) async fn answer_from(&self, request: Request<Body>, from: Option<RequestSource<'_>>) -> Response<Body> {
         let path = self.router.at(request.uri().path()).ok().map(|found| found.value);
         let endpoint = path.map_or(&*self.no_route, |path| path.find(request.method()));
         endpoint.answer(request, from).await
+    }
+
+    pub(super) fn connections(&self) -> Arc<OpenConnections> {
+        self.context.state.service.connections().clone()
     }
 
     pub(super) fn cluster_id(&self) -> &str {

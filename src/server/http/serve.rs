@@ -1,17 +1,16 @@
 //! Connections: accepted until shutdown begins, then drained.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
 use std::io;
-use std::net::IpAddr;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use axum::body::Body;
-use axum::http::{Request, Response};
+use axum::body::{Body, HttpBody};
+use axum::http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -19,35 +18,32 @@ use hyper_util::rt::TokioIo;
 use quorate_api::{Code, NodeId, ReadyBody, write};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{SetOnce, watch};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
-use super::admission::is_unlimited;
+use super::buffers::ConnectionBuffers;
 use super::cluster_id::ClusterIdHeader;
+use super::dispatch::RequestSource;
 use super::health::waiting_metrics;
 use super::rejection::Rejection;
 use super::response::{StreamHandle, close_after, discard_body, json};
 use super::router::HttpApi;
 use super::socket::{IdleTimer, Socket, WriteTimeout};
-use crate::metrics::Meter;
+use crate::budget::ConnectionLimits;
 use crate::panics::contained;
-use crate::service::WaitingService;
+use crate::service::{ConnectionTicket, OpenConnections, WaitingService};
 use crate::world::network::{CallerListener, CallerStream};
 
-/// The default limit for connections at once.
-pub const MAX_CONNECTIONS_DEFAULT: usize = 16_384;
 /// The longest head of a request: a quoted name has 1.5 KiB at most, a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
 /// How long calls in flight may take after shutdown has begun.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-const SPARE_CONNECTIONS_DEFAULT: usize = 256;
-const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that a spare connection has for certain, however many others wait.
-const SPARE_TIME_MIN: Duration = Duration::from_millis(100);
+/// The encrypted bytes that wait for a slow client.
+const TLS_BUFFER_LEN: usize = 32 * 1024;
 /// The answer to a caller that begins with HTTP/2. hyper has none.
 const NO_HTTP_2: &[u8] = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
@@ -56,29 +52,23 @@ const NO_HTTP_2: &[u8] = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection
 pub struct ServeOptions {
     /// The server's certificate, if callers have to use TLS. It may be replaced at any time.
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
-    /// Connections at once. On more, all requests but health checks are answered with 429.
-    pub max_connections: usize,
-    /// Connections beyond the limit, for health checks and for the 429: a busy node must not look
-    /// dead. At least one.
-    pub spare_connections: usize,
+    pub limits: ConnectionLimits,
+    /// The time for the TLS handshake and the head of the first request together.
     pub handshake_timeout: Duration,
     /// The time for the whole head of a request, and between requests.
     pub head_timeout: Duration,
     /// The time for a caller to read an answer, or 64 KiB of a longer one.
     pub answer_timeout: Duration,
-    pub meter: Meter,
 }
 
 impl Default for ServeOptions {
     fn default() -> Self {
         Self {
             tls: None,
-            max_connections: MAX_CONNECTIONS_DEFAULT,
-            spare_connections: SPARE_CONNECTIONS_DEFAULT,
+            limits: ConnectionLimits::default(),
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(30),
             answer_timeout: Duration::from_secs(30),
-            meter: Meter::default(),
         }
     }
 }
@@ -100,44 +90,25 @@ pub async fn serve_with(
     shutdown: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let (mut listener, api) = (listener.into(), api.into());
-    let mut shutdown = pin!(shutdown);
-    let spare_options = Arc::new(ServeOptions {
-        handshake_timeout: options.handshake_timeout.min(SPARE_TIMEOUT),
-        head_timeout: options.head_timeout.min(SPARE_TIMEOUT),
-        ..options.clone()
-    });
     let options = Arc::new(options);
     let (stop, stopping) = watch::channel(false);
-    let (mut connections, mut spare) = (JoinSet::new(), JoinSet::new());
-    // The spare connections, oldest first, each with the time from which it may be closed.
-    let mut spare_queue = VecDeque::<(Instant, AbortHandle)>::new();
-    options.meter.connections_max.set(options.max_connections as i64);
-    loop {
-        options.meter.connections.set((connections.len() + spare.len()) as i64);
-        let has_room = connections.len() < options.max_connections;
-        let is_full = !has_room && spare.len() >= options.spare_connections;
-        let oldest = spare_queue.front().map(|(until, _)| *until);
-        tokio::select! {
-            biased;
-            () = &mut shutdown => break,
-            Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            Some(_) = spare.join_next(), if !spare.is_empty() => spare_queue.retain(|(_, task)| !task.is_finished()),
-            // New callers wait in the listener's queue meanwhile. Idle ones must not keep them out.
-            () = async { sleep_until(oldest.unwrap_or_else(Instant::now)).await }, if is_full => {
-                if let Some((_, task)) = spare_queue.pop_front() {
-                    task.abort();
-                }
-                spare.join_next().await;
-            }
-            accepted = poll_fn(|cx| listener.poll_accept(cx)), if !is_full => match accepted {
-                Ok(stream) if has_room => {
-                    let connection = serve_stream(stream, false, api.clone(), options.clone(), stopping.clone());
-                    connections.spawn(contained(connection));
-                }
+    let mut connections = JoinSet::new();
+    api.connections.set_limits(options.limits);
+    let accepting = async {
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                Some(_) = connections.join_next() => continue,
+                accepted = poll_fn(|cx| listener.poll_accept(cx)) => accepted,
+            };
+            match accepted {
                 Ok(stream) => {
-                    options.meter.connections_refused.inc();
-                    let connection = serve_stream(stream, true, api.clone(), spare_options.clone(), stopping.clone());
-                    spare_queue.push_back((Instant::now() + SPARE_TIME_MIN, spare.spawn(contained(connection))));
+                    // Further clients wait in the listener's queue meanwhile.
+                    let ticket = api.connections.accept(stream.caller()).await;
+                    // Boxed, because each future that wraps another one doubles its size.
+                    let serving =
+                        Box::pin(serve_stream(stream, ticket, api.clone(), options.clone(), stopping.clone()));
+                    connections.spawn(contained(serving));
                 }
                 Err(error) if ends_one_connection(&error) => {}
                 Err(error) => {
@@ -146,6 +117,11 @@ pub async fn serve_with(
                 }
             }
         }
+    };
+    tokio::select! {
+        biased;
+        () = shutdown => {}
+        _ = accepting => {}
     }
     drop(listener);
     api.end_streams();
@@ -159,12 +135,10 @@ pub async fn serve_with(
 }
 
 /// The properties of a connection that matter for its requests.
-#[derive(Clone, Copy, Debug)]
-struct ConnectionKind {
-    /// One of [`ServeOptions::spare_connections`].
-    spare: bool,
+#[derive(Clone, Copy)]
+struct ConnectionKind<'a> {
     encryption: Encryption,
-    from: Option<IpAddr>,
+    from: RequestSource<'a>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -179,32 +153,40 @@ enum Encryption {
 /// Serves one connection, and closes it.
 async fn serve_stream(
     stream: Box<dyn CallerStream>,
-    spare: bool,
+    ticket: ConnectionTicket,
     api: ApiSlot,
     options: Arc<ServeOptions>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let from = stream.caller();
-    let socket = Socket::new(stream);
-    // A stream is the last answer on its connection.
-    let last_answer = SetOnce::new();
-    let connection = HttpConnection { spare, from, api: &api, options: &options, last_answer: &last_answer };
-    let is_cut_off = tokio::select! {
-        biased;
-        () = until_cut_off(&socket, &last_answer) => true,
-        () = connection.serve(&socket, stopping.clone()) => false,
+    let from = RequestSource { address: stream.caller(), ticket: &ticket };
+    let buffers = ConnectionBuffers::new(Socket::new(stream));
+    let connection =
+        HttpConnection { from, api: &api, options: &options, buffers: &buffers, has_request: AtomicBool::new(false) };
+    let mut is_cut_off = {
+        let serving = pin!(connection.serve(&buffers.socket, stopping.clone()));
+        tokio::select! {
+            biased;
+            () = ticket.evicted() => true,
+            () = until_cut_off(&buffers.socket, &buffers.stream) => true,
+            // After a write has timed out, only a reset frees the kernel's buffer.
+            () = buffers.charge_during(serving, &ticket, &api.connections) => buffers.socket.is_blocked(),
+            () = connection.until_first_request_is_late() => false,
+        }
     };
-    if is_cut_off {
-        return socket.reset();
+    if !is_cut_off {
+        is_cut_off = tokio::select! {
+            biased;
+            () = ticket.evicted() => true,
+            _ = timeout(options.head_timeout, buffers.socket.linger()) => false,
+            _ = stopping.wait_for(|stop| *stop) => false,
+        };
     }
-    tokio::select! {
-        biased;
-        _ = timeout(options.head_timeout, socket.linger()) => {}
-        _ = stopping.wait_for(|stop| *stop) => {}
+    if is_cut_off {
+        buffers.socket.reset();
     }
 }
 
-/// Returns when the connection carries a stream whose token is revoked, or whose reader is gone.
+/// Returns when the connection's stream is evicted, its token is revoked, or its reader is gone.
 ///
 /// The stream cannot see to that itself: hyper does not poll it while its reader is slow.
 async fn until_cut_off(socket: &Socket, last_answer: &SetOnce<StreamHandle>) {
@@ -216,39 +198,66 @@ async fn until_cut_off(socket: &Socket, last_answer: &SetOnce<StreamHandle>) {
     };
     tokio::select! {
         () = stream.revocation.wait() => {}
+        () = stream.evicted.notified() => {}
         _ = broken => {}
     }
 }
 
 /// The parts that answer the requests of one connection.
 struct HttpConnection<'a> {
-    spare: bool,
-    from: Option<IpAddr>,
+    from: RequestSource<'a>,
     api: &'a ApiSlot,
     options: &'a ServeOptions,
-    last_answer: &'a SetOnce<StreamHandle>,
+    buffers: &'a ConnectionBuffers,
+    has_request: AtomicBool,
 }
 
 impl HttpConnection<'_> {
+    /// Returns only if the head of the first request does not arrive in time.
+    async fn until_first_request_is_late(&self) {
+        sleep(self.options.handshake_timeout).await;
+        if self.has_request.load(Ordering::Relaxed) {
+            pending().await
+        }
+    }
+
+    /// Notes the memory of a response, and decides whether the connection ends after it.
+    fn finish(&self, response: &mut Response<Body>) {
+        self.buffers.response_len.store(response.body().size_hint().lower() as usize, Ordering::Relaxed);
+        if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
+            let _ = self.buffers.stream.set(stream);
+        }
+
+        let may_stay = self.from.ticket.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
+        // Closing frees grown buffers without harm, while an eviction might break a later request.
+        let is_costly = self.buffers.socket.had_long_input() && self.api.connections.is_nearly_full();
+        if !may_stay || is_costly {
+            close_after(response);
+        }
+    }
+
     /// Makes the TLS handshake if there is one, and answers requests.
     async fn serve(&self, socket: &Socket, mut stopping: watch::Receiver<bool>) {
         let plain = || WriteTimeout::new(socket, self.options.answer_timeout);
         let Some(tls) = &self.options.tls else { return self.serve_http(plain(), Encryption::Plain, stopping).await };
         let handshake = async {
             match socket.speaks_tls().await? {
-                true => TlsAcceptor::from(tls.load_full()).accept(plain()).await.map(Some),
+                true => TlsAcceptor::from(tls.load_full()).accept(plain()).await.map(Box::new).map(Some),
                 false => Ok(None),
             }
         };
         let done = tokio::select! {
-            done = timeout(self.options.handshake_timeout, handshake) => done,
+            done = handshake => done,
             _ = stopping.wait_for(|stop| *stop) => return,
         };
         match done {
-            Ok(Ok(Some(stream))) => self.serve_http(stream, Encryption::Tls, stopping).await,
-            Ok(Ok(None)) => self.serve_http(plain(), Encryption::Missing, stopping).await,
+            Ok(Some(mut stream)) => {
+                stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_LEN));
+                self.serve_http(stream, Encryption::Tls, stopping).await;
+            }
+            Ok(None) => self.serve_http(plain(), Encryption::Missing, stopping).await,
             // A failed handshake is the caller's fault, and a TLS alert has said why.
-            Ok(Err(_)) | Err(_) => {}
+            Err(_) => {}
         }
     }
 
@@ -257,13 +266,11 @@ impl HttpConnection<'_> {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin,
     {
-        let (api, last_answer) = (self.api, self.last_answer);
-        let kind = ConnectionKind { spare: self.spare, encryption, from: self.from };
+        let kind = ConnectionKind { encryption, from: self.from };
         let service = service_fn(|request| async move {
-            let mut response = api.answer(request, kind).await;
-            if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
-                let _ = last_answer.set(stream);
-            }
+            self.has_request.store(true, Ordering::Relaxed);
+            let mut response = self.api.answer(request, kind).await;
+            self.finish(&mut response);
             Ok::<_, Infallible>(response)
         });
         let mut server = http1::Builder::new();
@@ -272,8 +279,7 @@ impl HttpConnection<'_> {
             .header_read_timeout(self.options.head_timeout)
             .max_buf_size(HEAD_LEN_MAX)
             // Tools like `nc` close their side after the request, and then read the answer.
-            .half_close(true)
-            .keep_alive(!self.spare && encryption != Encryption::Missing);
+            .half_close(true);
         let served = {
             let mut connection = pin!(server.serve_connection(TokioIo::new(&mut stream), service));
             let stopped = async { drop(stopping.wait_for(|stop| *stop).await) };
@@ -308,14 +314,20 @@ pub struct ApiSlot {
     /// The reason why the node does not serve, in one line. Empty while the node serves.
     waiting: watch::Receiver<String>,
     service: Arc<WaitingService>,
+    connections: Arc<OpenConnections>,
     api: Arc<OnceLock<HttpApi>>,
     /// Empty until the node belongs to a cluster, which may be long before it serves.
     cluster_id: Arc<OnceLock<ClusterIdHeader>>,
 }
 
 impl ApiSlot {
-    pub fn new(node: NodeId, waiting: watch::Receiver<String>, service: WaitingService) -> Self {
-        Self { node, waiting, service: Arc::new(service), api: Arc::default(), cluster_id: Arc::default() }
+    pub fn new(
+        node: NodeId,
+        waiting: watch::Receiver<String>,
+        service: WaitingService,
+        connections: Arc<OpenConnections>,
+    ) -> Self {
+        Self { node, waiting, service: Arc::new(service), connections, api: Arc::default(), cluster_id: Arc::default() }
     }
 
     /// Names the node's cluster in all further responses. An empty id means that the node has no
@@ -332,9 +344,9 @@ impl ApiSlot {
         assert!(self.api.set(api).is_ok(), "there is one API");
     }
 
-    async fn answer(&self, request: Request<Incoming>, kind: ConnectionKind) -> Response<Body> {
+    async fn answer(&self, request: Request<Incoming>, kind: ConnectionKind<'_>) -> Response<Body> {
         let mut response = match self.api_for(&request, kind) {
-            Ok(api) => api.answer_from(request.map(Body::new), kind.from).await,
+            Ok(api) => api.answer_from(request.map(Body::new), Some(kind.from)).await,
             Err(mut response) => {
                 let (head, mut body) = request.into_parts();
                 if let Some(Err(rejection)) = self.cluster_id.get().map(|id| id.check(&head.headers)) {
@@ -355,14 +367,10 @@ impl ApiSlot {
     }
 
     /// Returns the API, or else the answer to a request that does not get there.
-    fn api_for(&self, request: &Request<Incoming>, kind: ConnectionKind) -> Result<&HttpApi, Box<Response<Body>>> {
+    fn api_for(&self, request: &Request<Incoming>, kind: ConnectionKind<'_>) -> Result<&HttpApi, Box<Response<Body>>> {
         let refuse = |rejection: Rejection| Box::new(rejection.respond(request.method()));
         if kind.encryption == Encryption::Missing {
             return Err(refuse(Rejection::malformed("this server speaks TLS: use https://")));
-        }
-        if kind.spare && !is_unlimited(request.uri().path()) {
-            let detail = "this node holds as many connections as it may; nothing was begun";
-            return Err(refuse(Rejection::overloaded(detail)));
         }
         if let Some(api) = self.api.get() {
             if kind.encryption == Encryption::Plain {
@@ -397,7 +405,7 @@ impl ApiSlot {
 
 impl From<HttpApi> for ApiSlot {
     fn from(api: HttpApi) -> Self {
-        let slot = Self::new(0, watch::Sender::default().subscribe(), WaitingService::default());
+        let slot = Self::new(0, watch::Sender::default().subscribe(), WaitingService::default(), api.connections());
         slot.set(api);
         slot
     }

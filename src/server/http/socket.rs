@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -18,16 +19,41 @@ use crate::world::network::CallerStream;
 const PORTION_LEN: usize = 64 * 1024;
 /// How long a caller may be silent before a connection that has its last answer is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most input between two writes that makes no buffer grow. hyper begins with 8 KiB.
+const SHORT_INPUT_LEN: usize = 8_000;
 /// The first byte that a TLS client sends.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// A socket that hyper uses by reference, so that the connection's task can watch and end it. Only
 /// that task takes the lock.
-pub(super) struct Socket(Mutex<Box<dyn CallerStream>>);
+pub(super) struct Socket {
+    stream: Mutex<Box<dyn CallerStream>>,
+    /// The bytes read since the last write. A length above [`SHORT_INPUT_LEN`] is never reset.
+    input_len: AtomicUsize,
+    is_blocked: AtomicBool,
+}
 
 impl Socket {
     pub fn new(stream: Box<dyn CallerStream>) -> Self {
-        Self(Mutex::new(stream))
+        Self { stream: Mutex::new(stream), input_len: AtomicUsize::new(0), is_blocked: AtomicBool::new(false) }
+    }
+
+    /// Returns whether the client has ever sent so much at once that read buffers have grown.
+    pub fn had_long_input(&self) -> bool {
+        self.input_len.load(Ordering::Relaxed) > SHORT_INPUT_LEN
+    }
+
+    /// Returns whether the last write had to wait for the client to read.
+    pub fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Ordering::Relaxed)
+    }
+
+    fn note_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.is_blocked.store(result.is_pending(), Ordering::Relaxed);
+        if result.is_ready() && !self.had_long_input() {
+            self.input_len.store(0, Ordering::Relaxed);
+        }
+        result
     }
 
     /// Waits for the first byte, and returns whether it begins a TLS handshake.
@@ -57,23 +83,26 @@ impl Socket {
 
     /// Closes the socket, and drops what the kernel has not sent yet.
     pub fn reset(self) {
-        self.0.into_inner().unwrap_or_else(PoisonError::into_inner).reset();
+        self.stream.into_inner().unwrap_or_else(PoisonError::into_inner).reset();
     }
 
     fn stream(&self) -> MutexGuard<'_, Box<dyn CallerStream>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stream.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl AsyncRead for &Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream()).poll_read(cx, buffer)
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut *self.stream()).poll_read(cx, buffer))?;
+        self.input_len.fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for &Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream()).poll_write(cx, bytes)
+        self.note_write(Pin::new(&mut *self.stream()).poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -81,7 +110,7 @@ impl AsyncWrite for &Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream()).poll_write_vectored(cx, slices)
+        self.note_write(Pin::new(&mut *self.stream()).poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -72,10 +72,10 @@ async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
     if let WatchFrom::After(position) = &wanted.from {
         request.check_revision(&AFTER, &position.revision)?;
     }
-    let permit = request.context.streams.acquire(StreamKind::Watch)?;
+    let permit = request.context.streams.acquire(StreamKind::Watch, request.caller)?;
     let (wants_state, changes) = (wanted.initial, request.context.changes[request.mode as usize].clone());
     Ok(match request.service().watch(request.caller, request.mode, wanted, deadline).await? {
-        Ok(messages) => request.event_stream(permit, events(messages, wants_state, changes)),
+        Ok(messages) => request.event_stream(permit, messages.backlog(), events(messages, wants_state, changes)),
         Err(failure) => request.watch_failure(&failure),
     })
 }

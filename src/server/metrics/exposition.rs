@@ -169,14 +169,20 @@ impl Scrape {
         page.gauge("quorate_http_connections", "Open connections of clients", meter.connections.get())?;
         page.gauge(
             "quorate_http_connections_limit",
-            "--max-connections, or what the limit of open files allows",
+            "--max-connections, or what --memory and the limit of open files allow",
             meter.connections_max.get(),
         )?;
         let help = "Connections beyond the limit: they got 429, or an answer on the node's health";
         page.counter("quorate_http_connections_refused", help, meter.connections_refused.get())?;
+        let help = "Connections of the largest holder that were closed to make room for others";
+        page.counter("quorate_http_connections_evicted", help, meter.connections_evicted.get())?;
+        let help = "Estimated memory of connections, with their streams and unsent responses";
+        page.gauge("quorate_http_connection_bytes", help, meter.connection_bytes.get())?;
+        let help = "The share of --memory for connections";
+        page.gauge("quorate_http_connection_bytes_limit", help, meter.connection_bytes_max.get())?;
         let streams = [("watch", load.watches), ("inbox", load.inboxes)].map(|(kind, open)| ([("kind", kind)], open));
         page.gauges("quorate_http_streams", "Open watches and inboxes", streams)?;
-        page.gauge("quorate_http_streams_limit", "--max-streams", load.streams_max)?;
+        page.gauge("quorate_http_streams_limit", "--max-streams, or what --memory allows", load.streams_max)?;
         let held =
             [("request", load.body_bytes), ("answer", load.answer_bytes)].map(|(of, bytes)| ([("of", of)], bytes));
         page.gauges(

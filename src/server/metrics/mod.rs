@@ -36,6 +36,10 @@ pub struct Meter {
     pub connections_max: Gauge,
     /// Connections beyond the limit.
     pub connections_refused: Counter,
+    /// Connections that were closed to make room for others.
+    pub connections_evicted: Counter,
+    pub connection_bytes: Gauge,
+    pub connection_bytes_max: Gauge,
     pub leader_changes: Counter,
     /// Times in seconds since 1970; 0 if the event has not happened yet.
     pub leader_changed_at: Gauge,

@@ -22,6 +22,7 @@ use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payl
 use super::links::{AdmittedPeer, DialError, Shared};
 use super::peers::{Admission, PeerRefusal};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
+use super::unproven::{UnprovenConnections, UnprovenPlace};
 use crate::panics::contained;
 use crate::world::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 
@@ -29,9 +30,13 @@ const MAGIC: [u8; 4] = *b"QRT1";
 /// The longest first frame, which is read before the peer is known.
 const HELLO_LEN_MAX: usize = 1024;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Handshakes under way at once; more connections are closed. A node of a large cluster that has
-/// just started has about a hundred.
-const HANDSHAKES_MAX: usize = 512;
+/// Handshakes of nodes under way at once; more connections are closed. A node of a large cluster
+/// that has just started has about a hundred.
+const HANDSHAKES_MAX: usize = 256;
+/// Connections that have not shown a node's certificate and the cluster's key yet.
+const UNPROVEN_MAX: usize = 256;
+/// Each of these two kinds gets at most one in so many file descriptors.
+const DESCRIPTOR_PARTS: usize = 8;
 /// The first bytes of a TLS handshake.
 const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
 /// The first bytes of HTTP requests.
@@ -236,19 +241,28 @@ fn certificate_mismatch(them: &str, name: &str, certificate: Option<&PeerCertifi
 /// Accepts connections of peers until the task is aborted.
 pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn StreamListener>>) {
     let mut streams = streams.lock().await;
-    let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let descriptors = shared.transport.descriptors_max() / DESCRIPTOR_PARTS;
+    let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX.min(descriptors)));
+    let unproven = UnprovenConnections::new(UNPROVEN_MAX.min(descriptors));
     loop {
         match streams.accept().await {
             Ok(stream) => {
-                let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
+                let place = unproven.add(stream.from.ip()).await;
+                let evicted = place.evicted.clone();
+                let permits = permits.clone();
                 let shared = shared.clone();
                 tokio::spawn(contained(async move {
-                    match timeout(HANDSHAKE_TIMEOUT, accept(&shared, stream)).await {
+                    let handshake = Box::pin(accept(&shared, stream, place, &permits));
+                    let result = tokio::select! {
+                        biased;
+                        () = evicted.notified() => return,
+                        result = timeout(HANDSHAKE_TIMEOUT, handshake) => result,
+                    };
+                    match result {
                         Ok(Ok(())) => {}
                         Ok(Err(e)) => tracing::debug!("a handshake failed: {e}"),
                         Err(_) => tracing::debug!("a handshake timed out"),
                     }
-                    drop(permit);
                 }));
             }
             // Most likely there are no descriptors left, until other connections close.
@@ -261,7 +275,12 @@ pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn Strea
 }
 
 /// Shakes hands over a stream that a peer has opened, and hands the link to its acceptor.
-async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
+async fn accept(
+    shared: &Shared,
+    stream: IncomingStream,
+    unproven: UnprovenPlace,
+    permits: &Semaphore,
+) -> io::Result<()> {
     let (from, place) = (stream.from, shared.incoming.arrive());
     let Some((certificate, mut reader, mut writer)) = accept_tls(shared, stream).await? else { return Ok(()) };
     let mut buffer = BytesMut::with_capacity(HELLO_LEN_MAX);
@@ -281,6 +300,13 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
     // First: without the right certificate and key, nothing else that the peer says counts.
     let mismatch = certificate_mismatch(them, &hello.info.name, certificate.as_ref())
         .or_else(|| shared.key_mismatch(them, &hello.statement(), hello.proof));
+    // A node may have to wait below, and must not be evicted meanwhile.
+    let _permit = if mismatch.is_none() {
+        drop(unproven);
+        Some(permits.try_acquire().map_err(|_| io::Error::other("too many handshakes are under way"))?)
+    } else {
+        None
+    };
     if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Founding {
         shared.refusals.set_claimed(peer);
         // Held until this node knows its cluster and listens anew: a refusal would count as this

@@ -53,7 +53,7 @@ pub struct Links {
 /// The state that all clones of [`Links`] share with the handshakes.
 pub(super) struct Shared {
     pub(super) identity: NodeIdentity,
-    transport: Arc<dyn Transport>,
+    pub(super) transport: Arc<dyn Transport>,
     pub(super) faults: FaultTable,
     removed: RemovedNodes,
     at: SocketAddr,

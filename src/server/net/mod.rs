@@ -6,6 +6,7 @@
 //! - [`identity`]: what a node says of itself, and the versions of the protocol
 //! - [`link`]: one connection, cut into frames
 //! - [`links`]: all connections of a node, dialled and accepted
+//! - [`unproven`]: the limit of connections that may come from anybody
 //! - [`handshake`]: the first frames of a connection, by which two nodes get to know each other
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
 //! - [`tls`]: certificates, and mutual TLS between nodes
@@ -23,3 +24,4 @@ pub mod links;
 pub mod peers;
 pub mod rpc;
 pub mod tls;
+mod unproven;

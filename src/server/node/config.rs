@@ -95,9 +95,10 @@ pub struct ServeArgs {
     /// Requests handled at once; more are answered 429
     #[arg(long, env = "QUORATE_MAX_IN_FLIGHT", value_name = "N", default_value_t = 4_096, value_parser = number::<u32>(1..=u64::MAX))]
     pub max_in_flight: u32,
-    /// Watches and inboxes open at once; more are answered 429
-    #[arg(long, env = "QUORATE_MAX_STREAMS", value_name = "N", default_value_t = 4_096, value_parser = number::<u32>(1..=u64::MAX))]
-    pub max_streams: u32,
+    /// Watches and inboxes open at once; beyond that, the credential that holds most gives way
+    /// [default: seven eighths of the connections]
+    #[arg(long, env = "QUORATE_MAX_STREAMS", value_name = "N", value_parser = number::<u32>(1..=u64::MAX))]
+    pub max_streams: Option<u32>,
     /// A web origin whose pages may call this node (repeat for more)
     #[arg(long, env = "QUORATE_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
     pub allow_origin: Vec<String>,
@@ -260,7 +261,7 @@ pub struct Config {
     /// The memory budget, in bytes.
     pub memory: usize,
     pub max_in_flight: usize,
-    pub max_streams: usize,
+    pub max_streams: Option<usize>,
     pub allowed_origins: Vec<String>,
     pub allowed_hosts: Vec<String>,
     pub security: Security,
@@ -375,7 +376,7 @@ impl TryFrom<ServeArgs> for Config {
             found_after: Duration::from_millis(args.found_after_ms),
             memory: args.memory.or_else(cgroup_limit).unwrap_or(BUDGET_DEFAULT),
             max_in_flight: args.max_in_flight as usize,
-            max_streams: args.max_streams as usize,
+            max_streams: args.max_streams.map(|max| max as usize),
             allowed_origins: args.allow_origin,
             allowed_hosts: args.allow_host,
             security,

@@ -16,10 +16,12 @@
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`monitor`]: the log lines about what happens
 //! - [`usage`]: who uses the registries
+//! - [`client_limits`]: the limits of connections and streams
 //! - [`memory`]: how freed memory goes back to the system
 //! - [`flaws`]: wrappers that play planted flaws in test builds
 
 mod bootstrap;
+mod client_limits;
 mod cluster;
 pub mod config;
 mod cp_slot;

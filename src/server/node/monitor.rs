@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_api::{ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState, without_reserve};
@@ -14,6 +14,7 @@ use super::usage::largest_user;
 use crate::cluster::Cluster;
 use crate::metrics::{self, Meter};
 use crate::raft::leadership::DISK_TIMEOUT;
+use crate::service::OpenConnections;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The median of the latest log writes from which on a disk counts as slow. It counts as fast again
@@ -36,6 +37,7 @@ const SNAPSHOTS: &str = concat!(module_path!(), "::snapshots");
 /// Logs the events of one node, and counts them in its metrics.
 pub struct Monitor {
     meter: Meter,
+    connections: Arc<OpenConnections>,
     data: PathBuf,
     last: LastCheck,
 }
@@ -100,8 +102,8 @@ enum Event {
 }
 
 impl Monitor {
-    pub fn new(meter: Meter, data: PathBuf) -> Self {
-        Self { meter, data, last: LastCheck::default() }
+    pub fn new(meter: Meter, connections: Arc<OpenConnections>, data: PathBuf) -> Self {
+        Self { meter, connections, data, last: LastCheck::default() }
     }
 
     /// Runs until the node is dropped.
@@ -122,7 +124,8 @@ impl Monitor {
             last_obstacle = obstacle;
 
             let status = view.status();
-            for event in self.last.compare(&status, self.meter.overloaded.get()) {
+            let overloaded = self.meter.overloaded.get() + self.meter.connections_evicted.get();
+            for event in self.last.compare(&status, overloaded) {
                 match event {
                     Event::NewLeader { .. } => {
                         self.meter.leader_changes.inc();
@@ -151,15 +154,15 @@ impl Monitor {
                     Some(mode) => view.usage(mode, Instant::now() + USAGE_TIMEOUT).await.ok(),
                     None => None,
                 };
-                event.log(&self.data, &status, usage.as_ref().and_then(largest_user).as_deref());
+                event.log(&self.data, &status, &self.connections, usage.as_ref().and_then(largest_user).as_deref());
             }
         }
     }
 }
 
 impl LastCheck {
-    /// Returns the events since the last check. `overloaded` is the number of requests refused so
-    /// far.
+    /// Returns the events since the last check. `overloaded` is the number of rejected requests
+    /// and evicted connections so far.
     fn compare(&mut self, status: &ClusterStatus, overloaded: u64) -> Vec<Event> {
         let mut events = Vec::new();
         self.compare_peers(&status.nodes, &mut events);
@@ -304,7 +307,7 @@ impl Event {
     }
 
     /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
-    fn log(&self, data: &Path, status: &ClusterStatus, largest_user: Option<&str>) {
+    fn log(&self, data: &Path, status: &ClusterStatus, connections: &OpenConnections, largest_user: Option<&str>) {
         use tracing::{info, warn};
         let data = data.display();
         match self {
@@ -368,7 +371,8 @@ impl Event {
             Event::HasRoom { mode } => info!("{mode} has room again"),
             Event::Overload { refused } => warn!(
                 refused,
-                "this node has refused requests with 429, since there were too many; \
+                holders = connections.describe_largest(),
+                "this node has refused requests with 429 or evicted connections, since there were too many; \
                  /metrics shows which limit was reached"
             ),
         }

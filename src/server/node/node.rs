@@ -39,7 +39,7 @@ use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, Purpose};
 use crate::raft::log::store::LogLimits;
 use crate::raft::node::RaftInsight;
 use crate::raft::{self, RaftConfig, RaftStartError};
-use crate::service::{Backends, RefusedCallers, Service, WaitingService};
+use crate::service::{Backends, OpenConnections, RefusedCallers, Service, WaitingService};
 use crate::world::World;
 
 /// The time that a stopping node gives to the requests under way.
@@ -109,7 +109,10 @@ impl RunningNode {
         let meter = Meter::default();
         let mut reloader = FileReloader::new(&meter);
         meter.started_at.set(metrics::now());
-        let (terms, credentials) = config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
+        let (mut terms, credentials) = config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
+        let client_limits = config.client_limits();
+        terms.limits = client_limits.connections;
+        let connections = OpenConnections::new(meter.clone());
         let (disk, data) = (world.disk.clone(), config.data.clone());
         let stored_name = world.spawn_blocking(move || identity::stored_name(&*disk, &data));
         let name = config.name.clone().or(stored_name.await.map_err(stopped_early)?);
@@ -128,7 +131,12 @@ impl RunningNode {
 
         // From now on, responses say what this node is waiting for.
         let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
-        let entry = ApiSlot::new(identity.node, waiting_seen, WaitingService::new(meter.clone(), credentials.clone()));
+        let entry = ApiSlot::new(
+            identity.node,
+            waiting_seen,
+            WaitingService::new(meter.clone(), credentials.clone()),
+            connections.clone(),
+        );
         entry.set_cluster_id(&identity.cluster);
         let (stop_http, stopped) = oneshot::channel::<()>();
         let serving = tokio::spawn(http::serve_with(terms, listener, entry.clone(), async {
@@ -237,7 +245,7 @@ impl RunningNode {
             suspension,
             started: Instant::now(),
         });
-        let monitor = Monitor::new(meter.clone(), config.data.clone());
+        let monitor = Monitor::new(meter.clone(), connections.clone(), config.data.clone());
         let monitoring = tokio::spawn(monitor.run(Arc::downgrade(&view))).abort_handle();
         let observing = tokio::spawn(observe_usage(Arc::downgrade(&view), credentials.clone())).abort_handle();
         let slot = cp.clone();
@@ -249,7 +257,7 @@ impl RunningNode {
         let router = MessageRouter::start(cp.clone(), gossip.registry.clone(), links.clone(), receivers);
         let (cp_registry, ap) = flaws::wrap_registries(&config.flaws, &world, &cp, gossip.registry.clone());
         let backends = Backends { cp: cp_registry, ap, messages: Arc::new(router), cluster: view, meter };
-        let mut service = Service::new(backends);
+        let mut service = Service::new(backends).with_connections(connections);
         if let Some(credentials) = credentials {
             service = service.with_credentials(credentials);
         }
@@ -263,7 +271,7 @@ impl RunningNode {
             allow_origins: config.allowed_origins.clone(),
             allow_hosts: config.allowed_hosts.clone(),
             max_in_flight: config.max_in_flight,
-            max_streams: config.max_streams,
+            max_streams: client_limits.streams,
             control: config.control,
             max_body_bytes: budget.bodies(),
         });

@@ -23,16 +23,12 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::flags::number;
-use crate::http::{MAX_CONNECTIONS_DEFAULT, ServeOptions};
-use crate::metrics::{FileGauges, Meter, descriptor_limit};
+use crate::http::ServeOptions;
+use crate::metrics::{FileGauges, Meter};
 use crate::net::cluster_key::ClusterKeys;
 use crate::net::links::PeerSecurity;
 use crate::net::tls::{self, PeerTls, TlsError};
 use crate::service::{Credentials, CurrentCredentials};
-
-/// The file descriptors that ordinary connections of clients leave free: half for spare
-/// connections, half for peers and files.
-const DESCRIPTORS_RESERVED: usize = 512;
 
 /// The flags of `quorate serve` for certificates, credentials and limits.
 #[derive(Args, Clone, Debug)]
@@ -64,19 +60,20 @@ pub struct SecurityArgs {
     /// while you change it, the file has two lines
     #[arg(long, env = "QUORATE_CLUSTER_KEY_FILE", value_name = "FILE")]
     pub cluster_key_file: Option<PathBuf>,
-    /// Client connections at once, or fewer if the limit of open files is low; more are answered
-    /// 429 and closed
-    #[arg(long, env = "QUORATE_MAX_CONNECTIONS", value_name = "N", default_value_t = MAX_CONNECTIONS_DEFAULT as u32, value_parser = number::<u32>(1..=u64::MAX))]
-    pub max_connections: u32,
+    /// Client connections at once; beyond that, the credential that holds most gives way
+    /// [default: what --memory and the limit of open files allow]
+    #[arg(long, env = "QUORATE_MAX_CONNECTIONS", value_name = "N", value_parser = number::<u32>(1..=u64::MAX))]
+    pub max_connections: Option<u32>,
 }
 
-/// The files and limits, checked to fit together.
-#[derive(Clone, Debug)]
+/// The files and limits, checked to fit together. The default is no protection, which is enough
+/// for a node on a loopback address.
+#[derive(Clone, Debug, Default)]
 pub struct Security {
     pub http_tls: Option<HttpTlsFiles>,
     pub credentials: Option<PathBuf>,
     pub peers: Option<PeerSecurityFiles>,
-    pub max_connections: usize,
+    pub max_connections: Option<usize>,
 }
 
 /// The files of the server for clients.
@@ -94,13 +91,6 @@ pub struct PeerSecurityFiles {
     pub key: PathBuf,
     pub ca: PathBuf,
     pub cluster_key: PathBuf,
-}
-
-/// No protection, which is enough for a node on a loopback address.
-impl Default for Security {
-    fn default() -> Self {
-        Self { http_tls: None, credentials: None, peers: None, max_connections: MAX_CONNECTIONS_DEFAULT }
-    }
 }
 
 impl TryFrom<SecurityArgs> for Security {
@@ -131,7 +121,12 @@ impl TryFrom<SecurityArgs> for Security {
             }
             _ => return Err("TLS between nodes needs all three of --peer-cert, --peer-key and --peer-ca".to_owned()),
         };
-        Ok(Self { http_tls, credentials: args.credentials, peers, max_connections: args.max_connections as usize })
+        Ok(Self {
+            http_tls,
+            credentials: args.credentials,
+            peers,
+            max_connections: args.max_connections.map(|max| max as usize),
+        })
     }
 }
 
@@ -166,23 +161,7 @@ impl Security {
                 "every user of this machine can join the cluster or pose as a node at {peer}, and so do what --credentials forbids: {advice}"
             ));
         }
-        if let (allowed, _) = self.connection_limits()
-            && allowed < self.max_connections
-        {
-            let needed = self.max_connections + DESCRIPTORS_RESERVED;
-            warnings.push(format!(
-                "the limit of open files leaves room for {allowed} client connections: raise it to {needed} \
-                 (ulimit -n, LimitNOFILE=), or pass --max-connections {allowed}"
-            ));
-        }
         warnings
-    }
-
-    /// Returns how many ordinary and spare connections fit into the limit of open files.
-    fn connection_limits(&self) -> (usize, usize) {
-        let limit = descriptor_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-        let reserved = DESCRIPTORS_RESERVED.min(limit / 2);
-        (self.max_connections.min(limit - reserved), (reserved / 2).max(1))
     }
 
     /// Reads the files for connections between nodes.
@@ -215,9 +194,7 @@ impl Security {
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<(ServeOptions, Option<CurrentCredentials>), String> {
-        let (max_connections, spare_connections) = self.connection_limits();
-        let mut terms =
-            ServeOptions { max_connections, spare_connections, meter: meter.clone(), ..ServeOptions::default() };
+        let mut terms = ServeOptions::default();
         if let Some(HttpTlsFiles { cert, key, client_ca }) = self.http_tls.clone() {
             let files = [&cert, &key].into_iter().chain(&client_ca).cloned().collect();
             let expiries = meter.certificates.clone();

@@ -17,12 +17,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::leadership::{LeaderStatus, LeaderStatusReader, StatusChange};
-use crate::feed::{Feed, Gone, Reader};
+use crate::feed::{Feed, Gone, Reader, StatePin};
 use crate::raft::table::Table;
-use crate::registry::{WatchFailure, WatchStream};
+use crate::registry::{StreamBacklog, WatchFailure, WatchStream};
 
 /// Most events taken from the history at once, and kept for a reader beside the history.
 const TAKEN_LEN_MAX: usize = 64;
+/// The bytes that an old table keeps alive for each byte of later events: a change copies not only
+/// its entry, but also the nodes of the tree above the entry.
+const PINNED_FACTOR: usize = 8;
 
 /// The parts of a node that watches read from.
 #[derive(Clone)]
@@ -51,7 +54,11 @@ impl WatchSource {
     /// Watches the changes after this table, which `initial` sends first.
     pub fn from_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
         let next = table.revision() + 1;
-        let stage = if initial { Stage::State(Box::new(StatePages::new(table, &filter))) } else { Stage::Changes };
+        let stage = if initial {
+            Stage::State(Box::new(StatePages::new(table, &filter)), Arc::new(self.feed.pin_state()))
+        } else {
+            Stage::Changes
+        };
         self.watch(filter, next, stage)
     }
 
@@ -116,7 +123,7 @@ pub struct RaftWatch {
 
 enum Stage {
     /// The state is being sent.
-    State(Box<StatePages>),
+    State(Box<StatePages>, Arc<StatePin<ChangeSet>>),
     Changes,
     /// The requested position is gone, and the watcher does not know yet.
     Lost,
@@ -135,6 +142,16 @@ enum WatchStep {
 
 #[async_trait]
 impl WatchStream for RaftWatch {
+    fn backlog(&self) -> Option<StreamBacklog> {
+        let Stage::State(pages, pin) = &self.stage else { return None };
+        let table_bytes = pages.table.bytes();
+        let pin = Arc::downgrade(pin);
+        Some(Arc::new(move || {
+            let replaced = pin.upgrade().map_or(0, |pin| pin.replaced_weight());
+            replaced.saturating_mul(PINNED_FACTOR).min(table_bytes)
+        }))
+    }
+
     async fn next(&mut self) -> Option<WatchMessage> {
         // Everything taken from the history is kept in `self` between two awaits, so that this can
         // be cancelled anywhere.
@@ -163,7 +180,7 @@ impl RaftWatch {
         match &mut self.stage {
             Stage::Ended => return WatchStep::End,
             Stage::Lost => return WatchStep::Send(self.resync()),
-            Stage::State(pages) => {
+            Stage::State(pages, _) => {
                 // The changes after the state are gone: better to say so now than after the last
                 // page.
                 if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {

@@ -149,6 +149,9 @@ impl Credentials {
                 first_error = first_error.or(add(at + 1, text).err());
             }
         }
+        if names.len() == 1 {
+            entries.iter_mut().for_each(|(_, caller)| *caller = caller.without_competitors());
+        }
         (Self { entries, replaced: watch::Sender::new(()) }, first_error)
     }
 

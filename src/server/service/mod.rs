@@ -6,6 +6,7 @@
 //!
 //! - [`principal`]: callers and their rights
 //! - [`credentials`]: the tokens that stand for callers
+//! - [`connections`]: the connections and streams that callers hold
 //! - [`audit`]: the log of who did what
 //! - [`calls`]: commands, queries, keep-alives, watches and messages
 //! - [`visibility`]: the part of a list or a stream that a caller may read
@@ -15,6 +16,7 @@
 mod audit;
 mod calls;
 mod cluster;
+mod connections;
 mod credentials;
 mod principal;
 mod tenants;
@@ -28,6 +30,7 @@ use tokio::time::{Instant, sleep_until};
 
 pub use self::audit::{AUDIT, RefusedCallers};
 pub use self::calls::WriteOptions;
+pub use self::connections::{ConnectionTicket, ConnectionUsage, OpenConnections, StreamTicket};
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
 pub use self::principal::{Forbidden, Principal, Rights, Usage};
 pub use self::visibility::VisibleWatch;
@@ -56,12 +59,29 @@ pub struct Service {
     backends: Backends,
     credentials: Option<CurrentCredentials>,
     refused: RefusedCallers,
+    connections: Arc<OpenConnections>,
 }
 
 impl Service {
     /// Returns a service without credentials, at which anybody may do everything.
     pub fn new(backends: Backends) -> Self {
-        Self { backends, credentials: None, refused: RefusedCallers::default() }
+        let connections = OpenConnections::new(backends.meter.clone());
+        Self { backends, credentials: None, refused: RefusedCallers::default(), connections }
+    }
+
+    /// Takes over the connections that the node has accepted while it was starting.
+    pub fn with_connections(self, connections: Arc<OpenConnections>) -> Self {
+        Self { connections, ..self }
+    }
+
+    pub fn connections(&self) -> &Arc<OpenConnections> {
+        &self.connections
+    }
+
+    /// Lists the connections and streams of each credential at this server, for an admin.
+    pub fn connection_usage(&self, caller: &Principal) -> Result<Vec<ConnectionUsage>, Forbidden> {
+        caller.check_admin()?;
+        Ok(self.connections.usage())
     }
 
     /// Requires one of these credentials of every caller.

@@ -36,7 +36,8 @@ enum Identity {
 #[derive(Debug)]
 struct Account {
     rights: Rights,
-    usage: Arc<Usage>,
+    /// None for a server's only credential, which leaves no room for others.
+    usage: Option<Arc<Usage>>,
     /// None for a caller that code within the process has named.
     token: Option<TokenHash>,
 }
@@ -65,7 +66,7 @@ impl Principal {
 
     /// Returns the caller with these rights.
     pub fn with(rights: Rights) -> Self {
-        Self(Identity::Known(Arc::new(Account { rights, usage: Arc::default(), token: None })), None)
+        Self(Identity::Known(Arc::new(Account { rights, usage: Some(Arc::default()), token: None })), None)
     }
 
     /// Returns the same caller as the holder of a token. The two share their usage.
@@ -75,6 +76,12 @@ impl Principal {
             Identity::Known(Arc::new(Account { rights: rights.clone(), usage: usage.clone(), token: Some(token) })),
             None,
         )
+    }
+
+    /// Returns the same caller as the holder of a server's only credential.
+    pub(super) fn without_competitors(&self) -> Self {
+        let Some(Account { rights, token, .. }) = self.account() else { return self.clone() };
+        Self(Identity::Known(Arc::new(Account { rights: rights.clone(), usage: None, token: *token })), None)
     }
 
     /// Returns the same caller at this address.
@@ -94,9 +101,9 @@ impl Principal {
         matches!(self.0, Identity::Anybody) || self.rights().is_some_and(|rights| rights.admin)
     }
 
-    /// Returns the resources that the caller's credential has taken, if it has one.
+    /// Returns the resources that the caller's credential has taken, if it competes with others.
     pub fn usage(&self) -> Option<&Usage> {
-        self.account().map(|account| &*account.usage)
+        self.account()?.usage.as_deref()
     }
 
     pub(super) fn rights(&self) -> Option<&Rights> {

@@ -5,7 +5,7 @@ use quorate_api::{
 };
 
 use super::principal::Principal;
-use crate::registry::{QueryFailure, QueryOptions, Registry, WatchStream};
+use crate::registry::{QueryFailure, QueryOptions, Registry, StreamBacklog, WatchStream};
 
 /// A watch that has only what its caller may read.
 pub struct VisibleWatch {
@@ -20,6 +20,10 @@ impl VisibleWatch {
         Self { messages, caller, skipped: None }
     }
 
+    pub fn backlog(&self) -> Option<StreamBacklog> {
+        self.messages.backlog()
+    }
+
     /// Returns the next message, as [`WatchStream::next`] does.
     pub async fn next(&mut self) -> Option<WatchMessage> {
         loop {
@@ -29,9 +33,14 @@ impl VisibleWatch {
             if let WatchEvent::Change(_) = message.event {
                 message.position = message.position.or(skipped);
             }
+            let is_state = matches!(message.event, WatchEvent::State(_));
             match visible_event(message.event, &self.caller) {
                 Some(event) => return Some(WatchMessage { event, position: message.position }),
                 None => self.skipped = message.position,
+            }
+            // A caller that may read nothing would hold this thread for a scan of the whole table.
+            if is_state {
+                tokio::task::yield_now().await;
             }
         }
     }

@@ -28,6 +28,10 @@ pub trait Transport: Send + Sync + 'static {
     async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>>;
     /// Opens a stream to a HOST:PORT, whose address is looked up at each call.
     async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)>;
+    /// Returns how many streams and files may be open at once.
+    fn descriptors_max(&self) -> usize {
+        usize::MAX
+    }
 }
 
 /// An address that a node listens on. Clones share the socket, and only one accepts streams.
@@ -77,7 +81,7 @@ impl CallerListener for TcpListener {
             // The kernel would keep megabytes for a caller that does not read, and they count for
             // this node's cgroup.
             #[cfg(target_os = "linux")]
-            let _ = SockRef::from(&stream).set_tcp_notsent_lowat(64 * 1024);
+            let _ = SockRef::from(&stream).set_tcp_notsent_lowat(16 * 1024);
             Box::new(stream) as Box<dyn CallerStream>
         })
     }
@@ -123,19 +127,27 @@ const KEEPALIVE_PERIOD: Duration = Duration::from_secs(5);
 /// after one second, and then after two more.
 const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);
 const CONNECT_ATTEMPTS_MAX: usize = 8;
+/// The kernel's buffer for the input of one client, which Linux doubles. Left alone it grows to
+/// megabytes, and they count for this node's cgroup.
+const RECEIVE_BUFFER_LEN: u32 = 32 * 1024;
+/// The connections that wait to be accepted.
+const BACKLOG_LEN: u32 = 1_024;
 
 #[async_trait]
 impl Transport for SystemTransport {
     async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>> {
-        Ok(TcpListener::bind(at).await?.into())
+        let socket = bound_socket(at)?;
+        socket.set_recv_buffer_size(RECEIVE_BUFFER_LEN)?;
+        Ok(socket.listen(BACKLOG_LEN)?.into())
+    }
+
+    fn descriptors_max(&self) -> usize {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
     }
 
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress> {
-        let socket = if at.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        // A node that is restarted takes its port again, although old connections linger there.
-        socket.set_reuseaddr(true)?;
-        socket.bind(at)?;
-        let listener = socket.listen(1024)?;
+        let listener = bound_socket(at)?.listen(BACKLOG_LEN)?;
         Ok(BoundAddress {
             at: listener.local_addr()?,
             streams: Arc::new(tokio::sync::Mutex::new(SystemListener(listener))),
@@ -168,6 +180,14 @@ impl Transport for SystemTransport {
             }
         }
     }
+}
+
+fn bound_socket(at: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if at.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    // A node that is restarted takes its port again, although old connections linger there.
+    socket.set_reuseaddr(true)?;
+    socket.bind(at)?;
+    Ok(socket)
 }
 
 /// Names that are remembered: more than any cluster has nodes.

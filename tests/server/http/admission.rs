@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use quorate_api::Mode;
-use quorate_server::internals::http::{Credentials, ServeOptions, router, serve_with};
+use quorate_server::internals::http::{ConnectionLimits, Credentials, ServeOptions, router, serve_with};
 use quorate_server::{Rights, create_credential};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -145,8 +145,8 @@ async fn a_long_answer_is_not_held_for_a_caller_who_does_not_read() {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_get_429() {
-    let server =
-        Server::start_with(ServeOptions { max_connections: 2, ..ServeOptions::default() }, router(reference())).await;
+    let limits = ConnectionLimits { admitted: 2, ..ConnectionLimits::default() };
+    let server = Server::start_with(ServeOptions { limits, ..ServeOptions::default() }, router(reference())).await;
     let mut held = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();

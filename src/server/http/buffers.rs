@@ -1,0 +1,92 @@
+//! The memory that a connection holds beyond that of an idle one (protocol M6).
+//!
+//! Neither hyper nor rustls reports the size of its buffers. They grow only for long input, or
+//! while the client does not read, so a connection is charged their limits in those two cases.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::SetOnce;
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::response::StreamHandle;
+use super::socket::Socket;
+use crate::service::{ConnectionTicket, OpenConnections};
+
+/// The read buffers of hyper, rustls and the kernel. The first never shrinks again.
+const LONG_INPUT_BYTES: usize = 128 * 1024;
+/// The write buffers of hyper, rustls and the kernel, and the events that a watch has taken.
+const BLOCKED_BYTES: usize = 192 * 1024;
+/// The unit of a charge. Smaller changes are not worth the lock that all connections share.
+const STEP_BYTES: usize = 4 * 1024;
+/// The period in which a blocked stream is measured, because others make its backlog grow.
+const BACKLOG_PERIOD: Duration = Duration::from_millis(100);
+
+/// The parts of a connection that hold memory.
+pub(super) struct ConnectionBuffers {
+    pub socket: Socket,
+    /// A stream is the last response on its connection.
+    pub stream: SetOnce<StreamHandle>,
+    /// The length of the latest response, unless that is a stream.
+    pub response_len: AtomicUsize,
+}
+
+impl ConnectionBuffers {
+    pub fn new(socket: Socket) -> Self {
+        Self { socket, stream: SetOnce::new(), response_len: AtomicUsize::new(0) }
+    }
+
+    /// Runs a connection, and charges its buffers to its ticket whenever it has to wait.
+    pub async fn charge_during(
+        &self,
+        mut serving: Pin<&mut impl Future<Output = ()>>,
+        ticket: &ConnectionTicket,
+        all: &OpenConnections,
+    ) {
+        let mut charged = (0, false);
+        let mut timer = None::<Pin<Box<Sleep>>>;
+        poll_fn(|cx| {
+            // The evicted tasks are ready to run, so this lasts one round of the scheduler.
+            if all.awaits_evictions() {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let served = serving.as_mut().poll(cx);
+
+            let bytes = self.measure() / STEP_BYTES * STEP_BYTES;
+            let is_stalled_stream = self.socket.is_blocked() && self.stream.initialized();
+            if (bytes, is_stalled_stream) != charged {
+                charged = (bytes, is_stalled_stream);
+                ticket.set_buffered(bytes, is_stalled_stream);
+            }
+            if is_stalled_stream {
+                let timer = timer.get_or_insert_with(|| Box::pin(sleep(BACKLOG_PERIOD)));
+                while timer.as_mut().poll(cx).is_ready() {
+                    timer.as_mut().reset(Instant::now() + BACKLOG_PERIOD);
+                }
+            }
+            served
+        })
+        .await
+    }
+
+    fn measure(&self) -> usize {
+        let is_blocked = self.socket.is_blocked();
+        let mut bytes = if self.socket.had_long_input() { LONG_INPUT_BYTES } else { 0 };
+        if is_blocked {
+            bytes += BLOCKED_BYTES + self.response_len.load(Ordering::Relaxed);
+        }
+        if let Some(stream) = self.stream.get() {
+            if !is_blocked {
+                stream.longest_chunk.store(0, Ordering::Relaxed);
+            }
+            // A vector that has grown may have twice the capacity that it uses.
+            bytes += 2 * stream.longest_chunk.load(Ordering::Relaxed);
+            bytes += stream.filter_bytes + stream.backlog.as_ref().map_or(0, |backlog| backlog());
+        }
+        bytes
+    }
+}

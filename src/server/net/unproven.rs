@@ -1,0 +1,73 @@
+//! Connections at the peer port that have not proved yet that they come from a node (protocol M6).
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+/// A bounded set of connections in which the oldest of the largest source gives way. If newcomers
+/// were rejected instead, anybody could keep a restarted node out of its cluster.
+pub(super) struct UnprovenConnections {
+    table: Mutex<ConnectionTable<IpAddr, Arc<Notify>>>,
+    /// An evicted connection keeps its permit until it is closed.
+    permits: Arc<Semaphore>,
+    epoch: Instant,
+}
+
+/// The place of one connection among the [`UnprovenConnections`].
+pub(super) struct UnprovenPlace {
+    all: Arc<UnprovenConnections>,
+    id: ConnectionId,
+    /// Notified when the connection has to give way.
+    pub evicted: Arc<Notify>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl UnprovenConnections {
+    pub fn new(max: usize) -> Arc<Self> {
+        Arc::new(Self { table: Mutex::default(), permits: Arc::new(Semaphore::new(max)), epoch: Instant::now() })
+    }
+
+    /// Adds a connection that has just arrived. Waits briefly if no other one can give way yet.
+    pub async fn add(self: &Arc<Self>, from: IpAddr) -> UnprovenPlace {
+        let permit = loop {
+            let wait = self.make_room().unwrap_or(Duration::MAX);
+            if let Ok(Ok(permit)) = timeout(wait, self.permits.clone().acquire_owned()).await {
+                break permit;
+            }
+        };
+        let evicted = Arc::new(Notify::new());
+        let id = self.table().insert(source_of(from), 1, self.now_ms(), evicted.clone());
+        UnprovenPlace { all: self.clone(), id, evicted, _permit: permit }
+    }
+
+    /// Evicts a connection if there is no room. Returns the time to wait if it is too early.
+    fn make_room(&self) -> Option<Duration> {
+        if self.permits.available_permits() > 0 {
+            return None;
+        }
+        let mut table = self.table();
+        match table.turnover(self.now_ms())? {
+            Turnover::Evict(victim) => table.remove(victim)?.notify_one(),
+            Turnover::WaitMs(ms) => return Some(Duration::from_millis(ms)),
+        }
+        None
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.epoch.elapsed().as_millis() as u64
+    }
+
+    fn table(&self) -> MutexGuard<'_, ConnectionTable<IpAddr, Arc<Notify>>> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for UnprovenPlace {
+    fn drop(&mut self) {
+        self.all.table().remove(self.id);
+    }
+}

@@ -1,0 +1,56 @@
+//! The limits of connections and streams, from the budget, the flags and the limit of open files.
+
+use super::config::Config;
+use crate::budget::{Budget, ConnectionLimits, bytes_for_connections};
+use crate::metrics::descriptor_limit;
+
+/// The file descriptors that authenticated connections leave free, but at most half of all. A
+/// quarter is for unauthenticated clients, and the rest for handshakes, peers and files.
+const DESCRIPTORS_RESERVED: usize = 1_024;
+/// One connection in so many carries no stream, so that watchers can still make requests.
+const CONNECTIONS_PER_REQUEST: usize = 8;
+
+/// The limits for the clients of one node.
+pub(super) struct ClientLimits {
+    pub connections: ConnectionLimits,
+    pub streams: usize,
+    warnings: Vec<String>,
+}
+
+impl Config {
+    /// Returns one line for each missing protection, and for each limit that does not fit.
+    pub fn warnings(&self) -> Vec<String> {
+        [self.security.warnings(self.http, self.peer), self.client_limits().warnings].concat()
+    }
+
+    pub(super) fn client_limits(&self) -> ClientLimits {
+        let mut warnings = Vec::new();
+        let budgeted = Budget::new(self.memory).connections();
+        let for_streams = self.max_streams.map_or(0, |streams| streams + streams / (CONNECTIONS_PER_REQUEST - 1));
+        let wanted = self.security.max_connections.unwrap_or(budgeted.admitted.max(for_streams));
+
+        let descriptors = descriptor_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let reserved = DESCRIPTORS_RESERVED.min(descriptors / 2);
+        let admitted = wanted.min(descriptors - reserved);
+        if admitted < wanted {
+            let needed = wanted + DESCRIPTORS_RESERVED;
+            warnings.push(format!(
+                "the limit of open files leaves room for {admitted} client connections: raise it to {needed} \
+                 (ulimit -n, LimitNOFILE=), or pass --max-connections {admitted}"
+            ));
+        }
+
+        let bytes = budgeted.bytes.max(bytes_for_connections(admitted));
+        if bytes > budgeted.bytes {
+            let excess = (bytes - budgeted.bytes).div_ceil(1 << 20);
+            warnings.push(format!(
+                "{admitted} client connections may exceed the memory budget by {excess} MiB: raise --memory, or \
+                 remove --max-connections and --max-streams"
+            ));
+        }
+
+        let streams = self.max_streams.unwrap_or(admitted - admitted / CONNECTIONS_PER_REQUEST);
+        let connections = ConnectionLimits { admitted, spare: (reserved / 4).max(1), bytes };
+        ClientLimits { connections, streams, warnings }
+    }
+}

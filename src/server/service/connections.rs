@@ -1,0 +1,353 @@
+//! The connections and streams of all clients, and who gives way when there is no room
+//! (protocol M6).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_api::CredentialName;
+use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
+use tokio::sync::Notify;
+use tokio::task::yield_now;
+use tokio::time::{Instant, timeout};
+
+use super::principal::Principal;
+use crate::budget::{CONNECTION_BYTES, ConnectionLimits, UNAUTHENTICATED_BYTES, connections_in};
+use crate::metrics::Meter;
+
+/// The number of evicted connections that may still be open before all others wait for them.
+const CLOSING_MAX: usize = 4;
+
+/// The party that connections and streams are attributed to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Party {
+    Credential(CredentialName),
+    /// The source of a client without a credential, if it is known.
+    Address(Option<IpAddr>),
+}
+
+impl Party {
+    fn of(caller: &Principal) -> Self {
+        caller.name().map_or_else(|| Self::Address(caller.address().map(source_of)), Self::Credential)
+    }
+
+    fn credential(&self) -> Option<&CredentialName> {
+        match self {
+            Self::Credential(name) => Some(name),
+            Self::Address(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Party {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Credential(name) => write!(f, "credential {name}"),
+            Self::Address(Some(address)) => write!(f, "address {address}"),
+            Self::Address(None) => f.write_str("an unknown address"),
+        }
+    }
+}
+
+/// The connections and streams that one credential holds at one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionUsage {
+    /// None for all clients that have shown no credential.
+    pub credential: Option<CredentialName>,
+    /// The number of connections, including those that carry a stream.
+    pub connections: usize,
+    pub streams: usize,
+    /// The estimated memory of the connections.
+    pub bytes: usize,
+}
+
+/// The open connections and streams of a server.
+///
+/// - Unauthenticated connections have a reserve, so that a probe or a new client gets in however
+///   much others hold. They also borrow free room, but never evict an authenticated connection.
+/// - The tables are within their limits whenever the lock is free.
+/// - An evicted connection keeps its memory and its descriptor until its task has run. Others wait
+///   for that, or one long event would be copied for every watcher before the first was closed.
+pub struct OpenConnections {
+    tables: Mutex<Tables>,
+    /// The number of evicted connections that are still open.
+    closing: AtomicUsize,
+    /// Wakes the listener when there may be room for another unauthenticated connection.
+    room: Notify,
+    epoch: Instant,
+    meter: Meter,
+}
+
+/// A table whose values notify a connection of its eviction.
+type PartyTable = ConnectionTable<Party, Arc<Notify>>;
+
+#[derive(Default)]
+struct Tables {
+    limits: ConnectionLimits,
+    /// The weights of connections are bytes, and each stream weighs 1.
+    unauthenticated: PartyTable,
+    admitted: PartyTable,
+    streams: PartyTable,
+    last_rejected: Option<Party>,
+}
+
+impl Tables {
+    fn unauthenticated_bytes_max(&self) -> usize {
+        UNAUTHENTICATED_BYTES + self.limits.bytes.saturating_sub(self.admitted.weight())
+    }
+
+    fn has_room_to_accept(&self) -> bool {
+        let waiting = self.unauthenticated.len();
+        waiting + self.admitted.len() < self.limits.admitted + self.limits.spare
+            && waiting < connections_in(self.unauthenticated_bytes_max())
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        self.admitted.weight() > self.limits.bytes / 8 * 7
+    }
+
+    /// Returns whether more buffers for a party would soon evict its own connections. A rejection
+    /// is better then, because the transfers that have begun can finish.
+    fn would_evict_itself(&self, party: &Party) -> bool {
+        self.is_nearly_full() && self.admitted.victim_for(party, 0).is_none()
+    }
+
+    fn table_of(&mut self, place: &Place) -> &mut PartyTable {
+        if place.party.is_some() { &mut self.admitted } else { &mut self.unauthenticated }
+    }
+}
+
+impl OpenConnections {
+    pub fn new(meter: Meter) -> Arc<Self> {
+        let epoch = Instant::now();
+        Arc::new(Self { tables: Mutex::default(), closing: AtomicUsize::new(0), room: Notify::new(), epoch, meter })
+    }
+
+    pub fn set_limits(&self, limits: ConnectionLimits) {
+        self.tables().limits = limits;
+        self.meter.connections_max.set(limits.admitted as i64);
+        self.meter.connection_bytes_max.set((limits.bytes + UNAUTHENTICATED_BYTES) as i64);
+    }
+
+    /// Adds a connection that has just arrived. Waits briefly if no other one can give way yet.
+    pub async fn accept(self: &Arc<Self>, from: Option<IpAddr>) -> ConnectionTicket {
+        loop {
+            while self.awaits_evictions() {
+                yield_now().await;
+            }
+            match self.try_accept(from) {
+                Ok(ticket) => return ticket,
+                Err(wait) => drop(timeout(wait, self.room.notified()).await),
+            }
+        }
+    }
+
+    fn try_accept(self: &Arc<Self>, from: Option<IpAddr>) -> Result<ConnectionTicket, Duration> {
+        let now_ms = self.epoch.elapsed().as_millis() as u64;
+        let mut tables = self.tables();
+        if !tables.has_room_to_accept() {
+            match tables.unauthenticated.turnover(now_ms) {
+                Some(Turnover::Evict(victim)) => self.evict(&mut tables.unauthenticated, victim),
+                Some(Turnover::WaitMs(ms)) => return Err(Duration::from_millis(ms)),
+                None => {}
+            }
+        }
+
+        let evicted = Arc::new(Notify::new());
+        let source = Party::Address(from.map(source_of));
+        let id = tables.unauthenticated.insert(source, CONNECTION_BYTES, now_ms, evicted.clone());
+        self.enforce_bytes(&mut tables);
+        let place = Mutex::new(Place { id, party: None, bytes: CONNECTION_BYTES });
+        Ok(ConnectionTicket { all: self.clone(), place, evicted })
+    }
+
+    /// Adds one of at most `max` streams. Returns none if the caller has had its share.
+    pub fn open_stream(self: &Arc<Self>, caller: &Principal, max: usize) -> Option<StreamTicket> {
+        let party = Party::of(caller);
+        let mut tables = self.tables();
+        if tables.would_evict_itself(&party) {
+            return None;
+        }
+        if tables.streams.len() >= max {
+            let victim = tables.streams.victim_for(&party, 1)?;
+            tables.streams.remove(victim)?.notify_one();
+            self.meter.connections_evicted.inc();
+        }
+
+        let evicted = Arc::new(Notify::new());
+        let id = tables.streams.insert(party, 1, 0, evicted.clone());
+        Some(StreamTicket { all: self.clone(), id, evicted })
+    }
+
+    /// Returns whether connections have to pause until evicted ones have released their memory.
+    pub fn awaits_evictions(&self) -> bool {
+        self.closing.load(Ordering::Relaxed) > CLOSING_MAX
+    }
+
+    /// Returns whether connections have nearly used up their share of the memory.
+    pub fn is_nearly_full(&self) -> bool {
+        self.tables().is_nearly_full()
+    }
+
+    /// Remembers a caller that got 429, for the log.
+    pub fn note_rejection(&self, caller: &Principal) {
+        self.tables().last_rejected = Some(Party::of(caller));
+    }
+
+    /// Describes the largest holder of each table, for the log.
+    pub fn describe_largest(&self) -> String {
+        let mut tables = self.tables();
+        let rejected = tables.last_rejected.take().map(|party| format!("{party} was rejected last"));
+        let kinds = [
+            (&tables.admitted, "connections"),
+            (&tables.streams, "streams"),
+            (&tables.unauthenticated, "unauthenticated connections"),
+        ];
+        let largest = kinds.into_iter().filter_map(|(table, kind)| {
+            let (party, count, _) = table.holders().max_by_key(|(_, _, weight)| *weight)?;
+            Some(format!("{party} holds {count} of {} {kind}", table.len()))
+        });
+        largest.chain(rejected).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the usage of each credential that holds anything, ordered by name.
+    pub(super) fn usage(&self) -> Vec<ConnectionUsage> {
+        let tables = self.tables();
+        let mut all = BTreeMap::<_, ConnectionUsage>::new();
+        for (party, count, bytes) in tables.admitted.holders().chain(tables.unauthenticated.holders()) {
+            let usage = all.entry(party.credential()).or_default();
+            usage.connections += count;
+            usage.bytes += bytes;
+        }
+        for (party, count, _) in tables.streams.holders() {
+            all.entry(party.credential()).or_default().streams += count;
+        }
+        all.into_iter().map(|(name, usage)| ConnectionUsage { credential: name.cloned(), ..usage }).collect()
+    }
+
+    /// Evicts connections until the rest fit. Every change of a connection ends with this call.
+    fn enforce_bytes(&self, tables: &mut Tables) {
+        while tables.admitted.weight() > tables.limits.bytes
+            && let Some(victim) = tables.admitted.victim()
+        {
+            self.evict(&mut tables.admitted, victim);
+        }
+        while tables.unauthenticated.weight() > tables.unauthenticated_bytes_max()
+            && let Some(victim) = tables.unauthenticated.victim()
+        {
+            self.evict(&mut tables.unauthenticated, victim);
+        }
+        self.meter.connections.set((tables.admitted.len() + tables.unauthenticated.len()) as i64);
+        self.meter.connection_bytes.set((tables.admitted.weight() + tables.unauthenticated.weight()) as i64);
+    }
+
+    fn evict(&self, table: &mut PartyTable, victim: ConnectionId) {
+        table.remove(victim).expect("a victim is in its table").notify_one();
+        self.closing.fetch_add(1, Ordering::Relaxed);
+        self.meter.connections_evicted.inc();
+    }
+
+    fn tables(&self) -> MutexGuard<'_, Tables> {
+        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The right to one open connection. Its owner has to drop it as soon as it is evicted.
+pub struct ConnectionTicket {
+    all: Arc<OpenConnections>,
+    /// Only the connection's task takes this lock, so further requests contend for nothing.
+    place: Mutex<Place>,
+    evicted: Arc<Notify>,
+}
+
+struct Place {
+    id: ConnectionId,
+    /// None until a request has authenticated and found room.
+    party: Option<Party>,
+    bytes: usize,
+}
+
+impl ConnectionTicket {
+    /// Attributes the connection to the authenticated caller of its latest request, because a proxy
+    /// uses one connection for many credentials. Returns false if the caller has had its share.
+    pub fn admit(&self, caller: &Principal) -> bool {
+        let mut place = self.place();
+        let name = caller.rights().map(|rights| &rights.name);
+        if place.party.as_ref().is_some_and(|party| party.credential() == name) {
+            return true;
+        }
+
+        let party = Party::of(caller);
+        let mut tables = self.all.tables();
+        if place.party.is_none() && tables.admitted.len() >= tables.limits.admitted {
+            let Some(victim) = tables.admitted.victim_for(&party, place.bytes) else {
+                self.all.meter.connections_refused.inc();
+                return false;
+            };
+            self.all.evict(&mut tables.admitted, victim);
+        }
+
+        // Another thread may have evicted this connection a moment ago.
+        let Some(evicted) = tables.table_of(&place).remove(place.id) else { return false };
+        place.id = tables.admitted.insert(party.clone(), place.bytes, 0, evicted);
+        place.party = Some(party);
+        self.all.enforce_bytes(&mut tables);
+        self.all.room.notify_one();
+        true
+    }
+
+    pub fn is_admitted(&self) -> bool {
+        self.place().party.is_some()
+    }
+
+    /// Sets the bytes that the connection holds beyond those of an idle one. That may evict any
+    /// connection, including this one. A holder loses its stalled streams first, because a stream
+    /// can resume, while a command would be left with an unknown outcome.
+    pub fn set_buffered(&self, bytes: usize, is_stalled_stream: bool) {
+        let mut place = self.place();
+        let mut tables = self.all.tables();
+        // An event cannot be split. Its watcher would be evicted at each attempt to resume.
+        place.bytes = CONNECTION_BYTES + bytes.min(tables.limits.bytes / 2);
+        tables.table_of(&place).set_weight(place.id, place.bytes);
+        tables.table_of(&place).set_expendable(place.id, is_stalled_stream);
+        self.all.enforce_bytes(&mut tables);
+    }
+
+    /// Waits until the connection has to give way.
+    pub async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+
+    fn place(&self) -> MutexGuard<'_, Place> {
+        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for ConnectionTicket {
+    fn drop(&mut self) {
+        let place = self.place();
+        let mut tables = self.all.tables();
+        if tables.table_of(&place).remove(place.id).is_none() {
+            self.all.closing.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.all.enforce_bytes(&mut tables);
+        self.all.room.notify_one();
+    }
+}
+
+/// The right to one open stream.
+pub struct StreamTicket {
+    all: Arc<OpenConnections>,
+    id: ConnectionId,
+    /// Notified when the stream has to give way.
+    pub evicted: Arc<Notify>,
+}
+
+impl Drop for StreamTicket {
+    fn drop(&mut self) {
+        self.all.tables().streams.remove(self.id);
+    }
+}
