@@ -3,6 +3,13 @@
 //!
 //! A false leader with well-formed entries is not tested, because Raft cannot survive one (see
 //! SECURITY.md).
+//!
+//! - [`cgroups`]: the memory limit under which the nodes run
+//! - [`tenants`]: clients that take all they can get, beside an honest one
+
+mod cgroups;
+#[cfg(target_os = "linux")]
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -30,6 +37,7 @@ use test_support::temporary;
 use test_support::test_world;
 use tokio::time::{sleep, timeout};
 
+use self::cgroups::ConfinedNodes;
 use super::nodes::{Nodes, quorate};
 
 /// How long the nodes may take to serve again afterwards.
@@ -406,7 +414,7 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
     let (token, line) = mint(&["search", "--write", "search/"]);
     let credentials = dir.path().join("credentials");
     fs::write(&credentials, format!("{admin_line}\n{line}\n")).unwrap();
-    let mut nodes = Nodes::start(3, &["--credentials", credentials.to_str().unwrap()]);
+    let nodes = &mut ConfinedNodes::start(&["--credentials", credentials.to_str().unwrap()]).nodes;
     let http = (0..3).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
     let peers = nodes.ports.iter().map(|(_, peer)| *peer).collect::<Vec<_>>();
 
