@@ -56,6 +56,7 @@ pub use crate::wire::batch::{BatchBody, BatchResultBody, BatchResultsBody, Ended
 pub use crate::wire::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, HiddenBody, MembersBody, NamesBody, ProblemBody,
 };
+pub use crate::wire::changed::{ChangedBody, NameSelection};
 pub use crate::wire::cluster::{
     AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody, LeaderBody, MemberBody, ReadyBody,
     RemovedBody, SnapshotBody, TransferBody, UpgradeBody,

@@ -7,10 +7,10 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, CredentialBody, CredentialName, Faults,
-    KeepAliveReply, LeaderBody, LeaseId, MemberBody, MessageBody, Mode, NodeId, Outcome, Query, ReadyBody, Recipient,
-    RecordId, Refusal, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody, UpgradeBody,
-    UsageBody, batch, lease, message, write,
+    AcknowledgedBody, Action, Answer, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody, CredentialName,
+    Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query,
+    ReadyBody, Recipient, RecordId, Refusal, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody,
+    UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -135,6 +135,19 @@ impl<'a> Call<'a, (), ()> {
             Resend::Always,
             move |options| Ok(request::query(mode, query, options)),
             move |response| response::answer(mode, query, response),
+        )
+    }
+
+    /// Checks whether names have changed since the position of an earlier check, with the
+    /// consistency of a query. Servers of 0.2.0 reject the request with `no_such_route`.
+    pub fn changed(mode: Mode, names: &'a NameSelection, since: Option<&'a str>) -> Call<'a, ChangedBody, Cause> {
+        Call::new(
+            Resend::Always,
+            move |options| Ok(request::changed(mode, names, since, options)),
+            move |response| match response.status {
+                200 => response::plain(response),
+                _ => Err(response::failure(mode, response)),
+            },
         )
     }
 

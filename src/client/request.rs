@@ -7,8 +7,8 @@ use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Condition, Consistency, Filter, Group, Member, Mode, Name, Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token,
-    WatchFrom, WatchRequest, lease, write,
+    Action, Condition, Consistency, Filter, Group, Member, Mode, Name, NameSelection, Owner, PAGE_LIMIT_DEFAULT, Page,
+    Query, Token, WatchFrom, WatchRequest, lease, write,
 };
 use serde::Serialize;
 
@@ -114,16 +114,7 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
             }
         }
     }
-    match options.consistency {
-        None => {}
-        Some(Consistency::Linearizable) => push(&mut path, "&consistency", "linearizable"),
-        Some(Consistency::Stale) => push(&mut path, "&consistency", "stale"),
-        Some(Consistency::Local) => push(&mut path, "&consistency", "local"),
-        Some(Consistency::Quorum(nodes)) => push(&mut path, "&consistency=quorum&r", nodes),
-    }
-    if let Some(revision) = &options.min_revision {
-        push(&mut path, "&min_revision", quote(&revision.to_string()));
-    }
+    push_consistency(&mut path, options);
     let has_hidden = match query {
         Query::Whereis { .. } | Query::Names { .. } | Query::Membership { .. } | Query::Members { .. } => true,
         Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => false,
@@ -131,6 +122,24 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
     if options.include_hidden && has_hidden && mode == Mode::Ap {
         push(&mut path, "&include", "hidden");
     }
+    if mode == Mode::Cp && !options.forward {
+        push(&mut path, "&forward", "redirect");
+    }
+    PreparedRequest::get(path)
+}
+
+/// Makes the request of a change check.
+pub fn changed(mode: Mode, names: &NameSelection, since: Option<&str>, options: &CallOptions) -> PreparedRequest {
+    let mut path = format!("/v1/{mode}/changed");
+    push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
+    match names {
+        NameSelection::One(name) => push(&mut path, "&name", quote(name.as_str())),
+        NameSelection::Prefix(prefix) => push(&mut path, "&prefix", quote(prefix)),
+    }
+    if let Some(since) = since {
+        push(&mut path, "&since", quote(since));
+    }
+    push_consistency(&mut path, options);
     if mode == Mode::Cp && !options.forward {
         push(&mut path, "&forward", "redirect");
     }
@@ -177,6 +186,19 @@ fn name_path(mode: Mode, name: &Name) -> String {
 
 fn member_path(mode: Mode, group: &Group, member: &Member) -> String {
     format!("/v1/{mode}/groups/{}/members/{}", quote(group.as_str()), quote(member.as_str()))
+}
+
+fn push_consistency(path: &mut String, options: &CallOptions) {
+    match options.consistency {
+        None => {}
+        Some(Consistency::Linearizable) => push(path, "&consistency", "linearizable"),
+        Some(Consistency::Stale) => push(path, "&consistency", "stale"),
+        Some(Consistency::Local) => push(path, "&consistency", "local"),
+        Some(Consistency::Quorum(nodes)) => push(path, "&consistency=quorum&r", nodes),
+    }
+    if let Some(revision) = &options.min_revision {
+        push(path, "&min_revision", quote(&revision.to_string()));
+    }
 }
 
 fn push_token(path: &mut String, token: Option<Token>) {

@@ -8,11 +8,12 @@
 #![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use quorate_api::{Change, ChangeSet, Filter, Subject};
+use quorate_api::{Change, ChangeSet, Filter, Name, Subject};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -52,6 +53,9 @@ pub struct Gone {
     pub replaced: bool,
 }
 
+/// Maximum number of events that a search examines while it keeps writers waiting.
+const SEARCH_LEN_MAX: u64 = 256;
+
 /// The size of an event without changes, and of a change without metas.
 const EVENT_BYTES: usize = 64;
 const CHANGE_BYTES: usize = 512;
@@ -72,6 +76,27 @@ impl Feed<ChangeSet> {
     /// Returns the empty history of a registry, for at most so many events and bytes.
     pub fn of_events(len_max: usize, bytes_max: usize) -> Self {
         Self::weighing(1, len_max, bytes_max, event_size)
+    }
+
+    /// Returns whether the history has all events with these numbers, and none of them changes a
+    /// wanted name.
+    pub fn is_unchanged(&self, mut numbers: Range<u64>, wants: &dyn Fn(&Name) -> bool) -> bool {
+        let is_wanted = |change: &Change| matches!(change.subject(), Some(Subject::Name(name)) if wants(name));
+        while numbers.start < numbers.end {
+            let ring = self.ring();
+            if numbers.start < ring.first || numbers.end > ring.next() {
+                return false;
+            }
+
+            let end = numbers.end.min(numbers.start + SEARCH_LEN_MAX);
+            let mut events = ring.events.range((numbers.start - ring.first) as usize..(end - ring.first) as usize);
+            if events.any(|event| event.changes.iter().any(is_wanted)) {
+                return false;
+            }
+            numbers.start = end;
+        }
+        // A range that begins after its end comes from a node that is ahead of this one.
+        numbers.start == numbers.end
     }
 }
 

@@ -76,7 +76,8 @@ pub mod internals {
     pub use crate::messages::{Delivery, InboxQueue, InboxReader, Messaging};
     pub use crate::metrics::Meter;
     pub use crate::registry::{
-        CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+        CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+        WatchStream,
     };
 
     pub mod flaws {

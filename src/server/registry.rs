@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Outcome,
-    Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Name,
+    Outcome, Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -50,11 +50,26 @@ pub trait Registry: Send + Sync + 'static {
     /// Begins a watch. The deadline is for the beginning only.
     async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure>;
 
+    /// Looks for changes of the wanted names in this node's history, without asking other nodes.
+    /// Returns none while queries show changes that the history does not have yet.
+    fn check_history(&self, _since: Option<&Position>, _wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+        None
+    }
+
     /// Returns whether this node knows that a grant has ended, without asking other nodes.
     fn has_ended(&self, holder: &Holder, token: Token) -> bool;
 
     /// Checks that this node serves this mode. `cp` makes a linearizable read.
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason>;
+}
+
+/// The result of [`Registry::check_history`].
+#[derive(Clone, Debug)]
+pub struct HistoryCheck {
+    /// The position of the state that queries show now.
+    pub position: Position,
+    /// True if the history has every event between the two positions, and none of them is wanted.
+    pub is_unchanged: bool,
 }
 
 /// Leases to keep alive.

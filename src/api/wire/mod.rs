@@ -13,12 +13,14 @@
 //!
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
 //!   [`faults`], [`usage`]: their JSON bodies
+//! - [`changed`]: the change check
 //! - [`discovery`]: groups for Prometheus
 //! - [`sse`]: server-sent events
 //! - [`path`], [`header`], [`host`]: names in paths, names of headers, names of machines
 
 pub mod batch;
 pub mod body;
+pub mod changed;
 pub mod cluster;
 pub mod cluster_status;
 pub mod command;

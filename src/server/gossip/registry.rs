@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Outcome, Query,
-    Refusal, Reply, Revision, Token, WatchRequest,
+    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name, Outcome,
+    Position, Query, Refusal, Reply, Revision, Token, WatchRequest,
 };
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -21,7 +21,8 @@ use super::runtime::GossipRuntime;
 use super::watch;
 use crate::budget::Budget;
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchStream,
 };
 use crate::room::{Growth, TableAdmission, TableLimits, TableUsage};
 
@@ -122,6 +123,21 @@ impl Registry for GossipRegistry {
 
     async fn watch(&self, request: WatchRequest, _deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
         Ok(Box::new(watch::begin(&self.runtime, request)?))
+    }
+
+    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+        self.runtime.start_events();
+        let present = {
+            let core = self.runtime.view();
+            // Queries are ahead of the events until a long lease is recounted.
+            (!core.map().grants.is_stale()).then(|| core.position())?
+        };
+
+        let since = since.and_then(|since| RevisionParts::of(&since.revision).position);
+        let is_unchanged = since.is_some_and(|since| {
+            since.run == present.run && self.runtime.feed.is_unchanged(since.next..present.next, wants)
+        });
+        Some(HistoryCheck { position: present.revision().into(), is_unchanged })
     }
 
     fn has_ended(&self, _: &Holder, token: Token) -> bool {

@@ -3,13 +3,17 @@
 use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
-    Action, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition, NamesBody, Query, RegisterBody,
+    Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition, NameSelection,
+    NamesBody, Query, RegisterBody, write,
 };
 
 use super::openapi::NAME_ENTRY;
-use super::params::{self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, NAME, PREFIX, Param, Params, TOKEN, WRITE_OPTIONS};
+use super::params::{
+    self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params, TOKEN, WRITE_OPTIONS,
+};
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
+use super::response::json;
 use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, LEASE_REFUSALS, Route};
 
 const TAKEOVER: Param = Param::query("takeover", Kind::Flag, "Take the name away from its present owner.");
@@ -18,6 +22,8 @@ const IF_TOKEN: Param =
 const IF_MATCH: Param =
     Param::header("if-match", "\"REVISION\": only if the entry is unchanged; *: only if there is one.");
 const IF_NONE_MATCH: Param = Param::header("if-none-match", "*: only if there is no entry.");
+const ONE_NAME: Param = Param::query("name", Kind::Text, "Only this name. Not with prefix.");
+const SINCE: Param = Param::query("since", Kind::Text, "The `position` of an earlier check.");
 /// The refusals of a registration whose condition does not hold.
 const CONDITION_REFUSALS: &[Code] = &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
 
@@ -55,7 +61,30 @@ pub fn routes() -> Vec<Route> {
             .params(WRITE_OPTIONS)
             .answer::<EndedBody>(200, "Ended, now or before.")
             .command_problems(&[FAILURES, ENTRY_REFUSALS]),
+        Route::new(Method::GET, "/changed", |request, _| Box::pin(changed(request)))
+            .named("names", "check_changed", "Checks whether names have changed, without reading them.")
+            .description(
+                "The check has the consistency of a read. `changed` is also true if the server cannot know: without \
+                 `since`, or if its history lacks that position.",
+            )
+            .params(&[ONE_NAME, PREFIX, SINCE])
+            .params(LIST_OPTIONS)
+            .answer::<ChangedBody>(200, "The result, and the position for the next check.")
+            .problems(&[FAILURES]),
     ]
+}
+
+async fn changed(request: &HttpRequest<'_>) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    let names = match (params.parsed(&ONE_NAME, str::parse)?, params.take(&PREFIX)) {
+        (Some(_), Some(_)) => return Err(Rejection::malformed("name and prefix exclude one another")),
+        (Some(name), None) => NameSelection::One(name),
+        (None, prefix) => NameSelection::Prefix(prefix.unwrap_or_default().into_owned()),
+    };
+    let since = params.position(&SINCE)?;
+
+    let result = request.service().changed(request.caller, request.mode, &names, since.as_ref(), &options).await?;
+    Ok(request.found(result, |body, _| json(200, write::bytes(128, body))))
 }
 
 async fn list(request: &HttpRequest<'_>) -> HandlerResult {

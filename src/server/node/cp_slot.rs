@@ -6,8 +6,8 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Outcome, Query, Refusal, Reply, Token,
-    WatchRequest,
+    Action, Answer, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome, Position, Query, Refusal,
+    Reply, Token, WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -16,7 +16,8 @@ use crate::net::links::Links;
 use crate::raft::disk_budget::{BudgetState, DiskBudget, DiskRoom, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchStream,
 };
 use crate::world::disk::is_disk_full;
 
@@ -131,6 +132,10 @@ impl Registry for CpSlot {
 
     async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
         self.registry().map_err(WatchFailure::Failed)?.watch(watch, deadline).await
+    }
+
+    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+        self.registry().ok()?.check_history(since, wants)
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {

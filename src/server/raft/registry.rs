@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use openraft::async_runtime::WatchReceiver;
 use quorate_api::{
     Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder, KeepAliveReply,
-    LeaseId, Mode, NodeId, Outcome, Position, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis,
+    LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis,
     WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -34,7 +34,8 @@ use crate::net::links::Links;
 use crate::net::rpc::RpcError;
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchStream,
 };
 use crate::room::{Growth, Reservation, TableAdmission, TableLimits, TableUsage};
 use crate::world::World;
@@ -465,6 +466,23 @@ impl Registry for RaftRegistry {
 
     async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
         Ok(Box::new(self.begin_watch(watch, deadline).await?))
+    }
+
+    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+        let table = &self.view.now().table;
+        // The entries of a long lease vanish from queries before their events exist (protocol C5).
+        if !table.ending().is_empty() {
+            return None;
+        }
+
+        let is_unchanged = match since.filter(|since| !self.watches.is_foreign(since)) {
+            Some(Position { revision: Revision::Cp(since), .. }) => {
+                self.watches.feed.is_unchanged(since.saturating_add(1)..table.revision() + 1, wants)
+            }
+            Some(_) | None => false,
+        };
+        let position = Position { revision: Revision::Cp(table.revision()), cluster: Some(self.watches.cluster) };
+        Some(HistoryCheck { position, is_unchanged })
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {

@@ -31,7 +31,7 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
     Some(Some(match (method, path.trim_start_matches("/v1/{mode}")) {
         ("GET", "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe")
         | ("GET", "/v1/credential" | "/v1/ap/conflicts") => return Some(None),
-        ("GET", "/names") => Asked::Query(Query::Names { page }),
+        ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),
         ("GET", "/groups") => Asked::Query(Query::Groups { page }),
         ("GET", "/leases") => Asked::Query(Query::Leases { page: Page::default(), of: nobody }),
         ("GET", "/leases/{id}") => Asked::Query(Query::Lease { lease, page: Page::default() }),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Outcome, Provenance, Query,
-    Refusal, Reply, Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest,
+    Action, Answer, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome, Position,
+    Provenance, Query, Refusal, Reply, Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest,
 };
 use tokio::time::{Instant, timeout};
 
@@ -14,7 +14,8 @@ use crate::node::config::Flaw;
 use crate::raft::RaftRegistry;
 use crate::raft::table::Events;
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchStream,
 };
 
 /// The token of every grant without fencing.
@@ -182,6 +183,10 @@ impl Registry for FlawedRegistry {
 
     fn read_nodes_max(&self) -> Option<usize> {
         self.inner.read_nodes_max()
+    }
+
+    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+        self.inner.check_history(since, wants)
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {

@@ -1,0 +1,50 @@
+//! The change check, with which a caller confirms a read without repeating it (protocol G3).
+
+use quorate_api::{ChangedBody, Mode, Name, NameSelection, Page, Position, Query, Reply};
+use ring::digest::{Context, SHA256};
+
+use super::Service;
+use super::principal::{Forbidden, Principal};
+use crate::registry::{QueryFailure, QueryOptions};
+
+impl Service {
+    /// Checks whether any selected name that the caller may read has changed after a position.
+    pub async fn changed(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        names: &NameSelection,
+        since: Option<&Position>,
+        options: &QueryOptions,
+    ) -> Result<Result<Reply<ChangedBody>, QueryFailure>, Forbidden> {
+        // A minimal read gives the check the permissions, consistency and failures of a full one.
+        let query = match names {
+            NameSelection::One(name) => Query::Whereis { name: name.clone(), token: None },
+            NameSelection::Prefix(prefix) => {
+                Query::Names { page: Page { prefix: prefix.clone(), after: None, limit: 1 } }
+            }
+        };
+        let read = self.query(caller, mode, query, options).await?;
+
+        Ok(read.map(|Reply { revision, provenance, .. }| {
+            let wants = |name: &Name| names.contains(name) && caller.may_read(name.as_str());
+            let check = self.registry(mode).check_history(since, &wants);
+            let value = ChangedBody {
+                changed: !check.as_ref().is_some_and(|check| check.is_unchanged),
+                position: check.map(|check| check.position.to_string()),
+                scope: scope(caller),
+            };
+            Reply { value, revision, provenance }
+        }))
+    }
+}
+
+/// Returns a digest of the prefixes that a caller may read, which is the same on every node.
+fn scope(caller: &Principal) -> String {
+    let mut digest = Context::new(&SHA256);
+    for prefix in caller.readable().chain(caller.is_admin().then_some("")) {
+        digest.update(prefix.as_bytes());
+        digest.update(b"\n");
+    }
+    digest.finish().as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+}
