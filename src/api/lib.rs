@@ -66,6 +66,7 @@ pub use crate::wire::cluster_status::{
     Role, quorum_of, without_reserve,
 };
 pub use crate::wire::command::{ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody};
+pub use crate::wire::deletion::{DeletePrefixBody, DeletedPageBody, PrefixTarget};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
 pub use crate::wire::event::{ChangeBody, ChangesBody, PositionBody, StateBody};

@@ -4,6 +4,7 @@
 //! - [`connect`], [`output`]: how commands call servers and print what they get
 //! - [`registry`], [`hold`], [`lease`], [`conflicts`], [`batch`], [`watch`], [`messages`]: names,
 //!   groups and what belongs to them
+//! - [`delete_prefix`]: the deletion of many names or members
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
@@ -23,6 +24,7 @@ mod conflicts;
 mod connect;
 mod control;
 mod credential;
+mod delete_prefix;
 mod dev;
 mod health;
 mod hold;

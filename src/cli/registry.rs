@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    Action, ConditionFields, Consistency, Group, LeaseId, Member, Meta, Mode, Name, NodeId, Owner, PAGE_LIMIT_DEFAULT,
-    PAGE_LIMIT_MAX, Page, Query,
+    Action, ConditionFields, Consistency, DeletePrefixBody, Group, LeaseId, Member, Meta, Mode, Name, NodeId, Owner,
+    PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, PrefixTarget, Query,
 };
 use quorate_client::{CallOptions, Client, Election};
 use quorate_server::number;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
+use super::delete_prefix::{self, PrefixArgs};
 use super::hold::{hold_membership, hold_name, parse_ttl, reporting_client};
 use super::output::{Format, print_answer, print_outcome};
 
@@ -51,9 +52,12 @@ pub(super) enum RegistryCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Ends a registration
+    /// Ends a registration, or all under a prefix
     Unregister {
-        name: Name,
+        #[arg(id = "key", value_name = "NAME", required_unless_present = "prefix")]
+        name: Option<Name>,
+        #[command(flatten)]
+        many: PrefixArgs,
         /// End only the registration that has this token, never a later one
         #[arg(long)]
         token: Option<String>,
@@ -88,10 +92,14 @@ pub(super) enum RegistryCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Removes a member from a group
+    /// Removes a member from a group, or empties all groups under a prefix
     Leave {
-        group: Group,
-        member: Member,
+        #[arg(id = "key", value_name = "GROUP", required_unless_present = "prefix")]
+        group: Option<Group>,
+        #[arg(required_unless_present = "prefix")]
+        member: Option<Member>,
+        #[command(flatten)]
+        many: PrefixArgs,
         /// End only the membership that has this token, never a later one
         #[arg(long)]
         token: Option<String>,
@@ -230,6 +238,7 @@ impl From<PartArgs> for Page {
 enum ParsedCommand {
     Command(Action, CallOptions),
     Query(Query, CallOptions),
+    DeletePrefix(DeletePrefixBody, CallOptions),
     /// An entry that lasts until this command ends.
     Hold(Pin<Box<dyn Future<Output = Exit>>>),
 }
@@ -249,6 +258,9 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
             Ok(reply) => print_outcome(&action, &reply, format),
             Err(error) => connect::report(&error),
         },
+        ParsedCommand::DeletePrefix(request, options) => {
+            delete_prefix::run(&client.with(options), request, format).await
+        }
         ParsedCommand::Hold(hold) => hold.await,
         ParsedCommand::Query(query, options) => {
             let without_majority = match options.consistency {
@@ -305,14 +317,20 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
             let condition = fields.parse(connect.mode)?;
             ParsedCommand::Command(Action::register(name, owner, meta, lease).with_condition(condition), write(acks)?)
         }
-        RegistryCommand::Unregister { name, token: text, acks, .. } => {
+        RegistryCommand::Unregister { name: Some(name), token: text, acks, .. } => {
             ParsedCommand::Command(Action::Unregister { name, token: token(text)? }, write(acks)?)
         }
         RegistryCommand::Join { group, member, meta, until: UntilArgs { lease, .. }, acks, .. } => {
             ParsedCommand::Command(Action::Join { group, member, meta, lease }, write(acks)?)
         }
-        RegistryCommand::Leave { group, member, token: text, acks, .. } => {
+        RegistryCommand::Leave { group: Some(group), member: Some(member), token: text, acks, .. } => {
             ParsedCommand::Command(Action::Leave { group, member, token: token(text)? }, write(acks)?)
+        }
+        RegistryCommand::Unregister { many, acks, .. } => {
+            ParsedCommand::DeletePrefix(many.request(PrefixTarget::Names)?, write(acks)?)
+        }
+        RegistryCommand::Leave { many, acks, .. } => {
+            ParsedCommand::DeletePrefix(many.request(PrefixTarget::Members)?, write(acks)?)
         }
         RegistryCommand::Whereis { name, token: text, consistency, hidden, .. } => {
             ParsedCommand::Query(Query::Whereis { name, token: token(text)? }, read_entries(consistency, hidden)?)

@@ -8,9 +8,9 @@ use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, Answer, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody, CredentialName,
-    Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query,
-    ReadyBody, Recipient, RecordId, Refusal, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody,
-    UpgradeBody, UsageBody, batch, lease, message, write,
+    DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody, MessageBody, Mode,
+    NameSelection, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId, Refusal, RemovedBody, Reply,
+    RevokedLeasesBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -125,6 +125,20 @@ impl<'a> Call<'a, (), ()> {
         };
         Call::new(Resend::if_safe(actions.iter().all(Action::retry_is_safe)), request, move |response| {
             let reply = response::result(mode, response, |body| batch::read_results(mode, actions, body))?;
+            Ok(Reply { value: not_refused(reply.value)?, revision: reply.revision, provenance: reply.provenance })
+        })
+    }
+
+    /// Deletes or counts one page of the entries under a prefix.
+    pub fn delete_prefix(mode: Mode, deletion: &'a DeletePrefixBody) -> Call<'a, Reply<DeletedPageBody>, CommandError> {
+        let request = move |options: &CallOptions| {
+            let mut prepared =
+                request::post(mode, format!("/v1/{mode}/delete-prefix"), write::bytes(256, deletion), options);
+            request::push_acks(&mut prepared.path, mode, options);
+            Ok(prepared)
+        };
+        Call::new(Resend::if_safe(deletion.dry_run), request, move |response| {
+            let reply = response::result(mode, response, |body| Ok(serde_json::from_slice::<DeletedPageBody>(body)?))?;
             Ok(Reply { value: not_refused(reply.value)?, revision: reply.revision, provenance: reply.provenance })
         })
     }

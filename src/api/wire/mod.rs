@@ -14,6 +14,7 @@
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
 //!   [`faults`], [`usage`]: their JSON bodies
 //! - [`changed`]: the change check
+//! - [`deletion`]: deletion by prefix
 //! - [`discovery`]: groups for Prometheus
 //! - [`sse`]: server-sent events
 //! - [`path`], [`header`], [`host`]: names in paths, names of headers, names of machines
@@ -24,6 +25,7 @@ pub mod changed;
 pub mod cluster;
 pub mod cluster_status;
 pub mod command;
+pub mod deletion;
 pub mod discovery;
 pub mod error;
 pub mod event;

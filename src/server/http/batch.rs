@@ -1,8 +1,11 @@
-//! Batches: many commands in one call.
+//! Batches: many commands in one request, which are either listed or selected by a prefix.
 
 use axum::body::{Body, Bytes};
 use axum::http::Method;
-use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, META_LEN_MAX, batch};
+use quorate_api::{
+    Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, DeletePrefixBody, DeletedPageBody, IDENT_LEN_MAX,
+    META_LEN_MAX, PAGE_BYTES_MAX, batch, write,
+};
 
 use super::admission::Resource;
 use super::params::WRITE_OPTIONS;
@@ -25,7 +28,33 @@ pub fn routes() -> Vec<Route> {
             .body::<BatchBody>()
             .answer::<BatchResultsBody>(200, "One status for each command, in their order.")
             .command_problems(&[FAILURES, &[Code::Full]]),
+        Route::new(Method::POST, "/delete-prefix", |request, body| Box::pin(delete_prefix(request, body)))
+            .named("batch", "delete_prefix", "Deletes one page of the names, or members of groups, under a prefix.")
+            .description(
+                "A page has up to 1,000 entries. Repeat the request with `after` until `next` is null. The caller \
+                 needs the permission to write the whole prefix. The outcome in an error is that of this page alone.",
+            )
+            .params(WRITE_OPTIONS)
+            .body::<DeletePrefixBody>()
+            .answer::<DeletedPageBody>(200, "The number of entries on this page, and the cursor of the next one.")
+            .command_problems(&[FAILURES, &[Code::Full]]),
     ]
+}
+
+async fn delete_prefix(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    let (options, _, sent) = request.read_command(body).await?;
+    let deletion = parse_json::<DeletePrefixBody>(&sent)?;
+    if !(1..=IDENT_LEN_MAX).contains(&deletion.prefix.len()) {
+        let why = format!("pass a prefix of 1 to {IDENT_LEN_MAX} bytes: an empty one would delete everything");
+        return Err(Rejection::malformed(why));
+    }
+    request.caller.check_write(&deletion.prefix)?;
+    // The request is short, but the node holds a whole page until the batch is applied.
+    request.permit.take_or_refuse(Resource::AnswerBytes, PAGE_BYTES_MAX)?;
+
+    let result = request.service().delete_prefix(request.caller, request.mode, &deletion, options).await?;
+    // A repetition could delete entries that were registered in the meantime.
+    Ok(request.respond(result, false, |page, _| json(200, write::bytes(128, page))))
 }
 
 async fn apply(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_api::{Action, Condition, CredentialName, EndTime, Mode, Outcome};
+use quorate_api::{Action, Condition, CredentialName, DeletePrefixBody, EndTime, Mode, Outcome, PrefixTarget};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::Level;
@@ -38,6 +38,25 @@ impl<'a> AuditedCall<'a> {
     /// Begins a call that only admins may make.
     pub fn of_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
         Self { caller, call, target: target.to_string(), is_notable: true, result: "unknown".to_owned() }
+    }
+
+    /// Begins the deletion of `count` entries under a prefix.
+    pub fn of_deletion(caller: &'a Principal, mode: Mode, request: &DeletePrefixBody, count: usize) -> Self {
+        let entries = match request.target {
+            PrefixTarget::Names => "names",
+            PrefixTarget::Members => "members of groups",
+        };
+        let target = format!("{count} {mode} {entries} with prefix {}", request.prefix);
+        Self { caller, call: "delete prefix", target, is_notable: true, result: "unknown".to_owned() }
+    }
+
+    /// Ends a deletion with the number of entries that it has deleted.
+    pub fn end_deletion(mut self, result: Result<u64, &CommandFailure>) {
+        self.is_notable = !matches!(result, Ok(0) | Err(CommandFailure::NotApplied(_)));
+        match result {
+            Ok(count) => self.end(format_args!("deleted {count}")),
+            Err(failure) => self.end(result_of(failure)),
+        }
     }
 
     /// Begins a command. Returns none if it would not be logged.

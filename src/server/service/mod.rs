@@ -10,6 +10,7 @@
 //! - [`audit`]: the log of who did what
 //! - [`calls`]: commands, queries, keep-alives, watches and messages
 //! - [`changed`]: the change check
+//! - [`deletion`]: deletion by prefix
 //! - [`visibility`]: the part of a list or a stream that a caller may read
 //! - [`cluster`]: the cluster's status and members, conflicts, faults
 //! - [`tenants`]: who uses the registries, and revoking the leases of a credential
@@ -20,6 +21,7 @@ mod changed;
 mod cluster;
 mod connections;
 mod credentials;
+mod deletion;
 mod principal;
 mod tenants;
 mod visibility;

@@ -235,6 +235,8 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
                 "/v1/ap/conflicts/{id}/ack" if status == 504 => 503,
                 // The leases are listed first, so nothing has been revoked yet.
                 "/v1/{mode}/credentials/{credential}/leases" if status == 504 => 503,
+                // The page could not be listed, so no deletion was proposed.
+                "/v1/{mode}/delete-prefix" if status == 504 => 503,
                 _ => status,
             };
             assert_eq!((answer.status, answer.code().as_str()), (status, code), "{method} {asked}: {answer:?}");

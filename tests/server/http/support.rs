@@ -382,6 +382,7 @@ pub fn valid_body(method: &str, path: &str) -> &'static str {
     match (method, path) {
         (_, "/v1/cluster/transfer-leader") => r#"{"to":2}"#,
         (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
+        (_, "/v1/{mode}/delete-prefix") => r#"{"target":"names","prefix":"a"}"#,
         (_, "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
         (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,
         ("PUT", "/v1/{mode}/names/{name}") => r#"{"owner":"x"}"#,

@@ -1,0 +1,42 @@
+//! The JSON bodies of a deletion by prefix.
+
+use serde::{Deserialize, Serialize};
+
+/// The entries that a prefix selects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum PrefixTarget {
+    /// The names that begin with the prefix.
+    Names,
+    /// All members of the groups that begin with the prefix.
+    Members,
+}
+
+/// A request to delete one page of the entries under a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DeletePrefixBody {
+    pub target: PrefixTarget,
+    /// A prefix of 1 to 512 bytes.
+    #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 512))]
+    pub prefix: String,
+    /// The `next` of the previous page.
+    pub after: Option<String>,
+    /// True to count the entries without deleting them.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The result of deleting one page.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DeletedPageBody {
+    /// The number of entries that were deleted, or that a dry run has found.
+    pub count: u64,
+    /// The number of those entries that had a lease, such as locks and running services.
+    pub leased: u64,
+    /// The `after` of the next page; null at the end.
+    pub next: Option<String>,
+}

@@ -1,0 +1,145 @@
+//! Deletion by prefix. One request lists a page, and deletes it with an ordinary batch.
+//!
+//! Each command of the batch names the fencing token that was listed. So a batch that is applied
+//! late, after its outcome was reported as unknown, cannot delete a later registration.
+
+use quorate_api::{
+    Action, Answer, Consistency, DeletePrefixBody, DeletedPageBody, EndTime, Entry, FailureReason, Group, Holder, Mode,
+    Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, Reply,
+};
+
+use super::audit::AuditedCall;
+use super::calls::WriteOptions;
+use super::principal::{Forbidden, Principal};
+use super::{Service, by_deadline};
+use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
+
+/// Separates a group from a member in a cursor. Neither can contain a control character.
+const SEPARATOR: char = '\u{1f}';
+
+/// One page of entries, and the cursor of the next page.
+struct Listed {
+    entries: Vec<Entry>,
+    next: Option<String>,
+}
+
+impl Service {
+    /// Deletes or counts one page of the entries under a prefix. The caller needs the permission to
+    /// write the whole prefix, also for a dry run, which thus predicts the real one.
+    pub async fn delete_prefix(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        request: &DeletePrefixBody,
+        options: WriteOptions,
+    ) -> Result<Result<Reply<DeletedPageBody>, CommandFailure>, Forbidden> {
+        caller.check_write(&request.prefix)?;
+
+        let read = QueryOptions {
+            forward: options.forward,
+            ..QueryOptions::new(options.deadline, Consistency::default_of(mode))
+        };
+        let listing = async {
+            match request.target {
+                PrefixTarget::Names => list_names(self.registry(mode), request, &read).await,
+                PrefixTarget::Members => list_members(self.registry(mode), request, &read).await,
+            }
+        };
+        let listed = match by_deadline(options.deadline, QueryFailure(FailureReason::Timeout), listing).await {
+            Ok(listed) => listed,
+            // No command has been proposed yet, so even a timeout leaves no doubt.
+            Err(QueryFailure(reason)) => return Ok(Err(CommandFailure::NotApplied(reason))),
+        };
+        let Reply { value: Listed { entries, next }, revision, provenance } = listed;
+        let (actions, leased): (Vec<_>, Vec<_>) =
+            entries.into_iter().map(|entry| (delete(&entry), entry.lease.is_some())).unzip();
+        if request.dry_run || actions.is_empty() {
+            return Ok(Ok(Reply { value: count(leased, next), revision, provenance }));
+        }
+
+        let audited = AuditedCall::of_deletion(caller, mode, request, actions.len());
+        let result = self.batch(caller, mode, actions, options).await?.map(|reply| {
+            let deleted =
+                reply.value.iter().zip(leased).filter(|(outcome, _)| **outcome == Outcome::Ended(EndTime::Now));
+            let value = count(deleted.map(|(_, is_leased)| is_leased), next);
+            Reply { value, revision: reply.revision, provenance: reply.provenance }
+        });
+        audited.end_deletion(result.as_ref().map(|reply| reply.value.count));
+        Ok(result)
+    }
+}
+
+fn delete(entry: &Entry) -> Action {
+    let token = Some(entry.token);
+    match entry.holder.clone() {
+        Holder::Owner(name, _) => Action::Unregister { name, token },
+        Holder::Member(group, member) => Action::Leave { group, member, token },
+    }
+}
+
+/// Counts entries, given for each whether it has a lease.
+fn count(leased: impl IntoIterator<Item = bool>, next: Option<String>) -> DeletedPageBody {
+    let mut page = DeletedPageBody { next, ..DeletedPageBody::default() };
+    for is_leased in leased {
+        page.count += 1;
+        page.leased += u64::from(is_leased);
+    }
+    page
+}
+
+async fn list_names(
+    registry: &dyn Registry,
+    request: &DeletePrefixBody,
+    options: &QueryOptions,
+) -> Result<Reply<Listed>, QueryFailure> {
+    let page = Page { prefix: request.prefix.clone(), after: request.after.clone(), limit: PAGE_LIMIT_MAX };
+    let Reply { value, revision, provenance } = registry.query(Query::Names { page }, options).await?;
+    let Answer::Entries { entries, next } = value else { return Err(not_a_list()) };
+    Ok(Reply { value: Listed { entries, next }, revision, provenance })
+}
+
+/// Lists the members of consecutive groups. A cursor is the last group that is complete, or a group
+/// with the last member that was listed.
+async fn list_members(
+    registry: &dyn Registry,
+    request: &DeletePrefixBody,
+    options: &QueryOptions,
+) -> Result<Reply<Listed>, QueryFailure> {
+    let within_group = request.after.as_deref().and_then(|after| after.split_once(SEPARATOR));
+    let after = within_group.map(|(group, _)| group.to_owned()).or_else(|| request.after.clone());
+    let page = Page { prefix: request.prefix.clone(), after, limit: PAGE_LIMIT_MAX };
+    let Reply { value, revision, provenance } = registry.query(Query::Groups { page }, options).await?;
+    let Answer::Groups { groups, mut next } = value else { return Err(not_a_list()) };
+
+    // The cursor is the caller's input, and must not lead out of the prefix that was authorized.
+    let unfinished = within_group
+        .filter(|(group, _)| group.starts_with(&request.prefix))
+        .and_then(|(group, member)| Some((group.parse::<Group>().ok()?, Some(member.to_owned()))));
+    // This node has just caught up, so the following reads need no round trip to a quorum.
+    let consistency = if registry.mode() == Mode::Cp { Consistency::Stale } else { Consistency::Local };
+    let options = QueryOptions { consistency, ..options.clone() };
+
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    for (group, after) in unfinished.into_iter().chain(groups.into_iter().map(|listed| (listed.group, None))) {
+        let page = Page { prefix: String::new(), after, limit: PAGE_LIMIT_MAX - entries.len() };
+        let reply = registry.query(Query::Members { group: group.clone(), page, node: None }, &options).await?;
+        let Answer::Entries { entries: members, next: last_member } = reply.value else { return Err(not_a_list()) };
+        bytes += members.iter().map(|entry| entry.meta.size()).sum::<usize>();
+        entries.extend(members);
+
+        if let Some(member) = last_member {
+            next = Some(format!("{group}{SEPARATOR}{member}"));
+            break;
+        }
+        if entries.len() == PAGE_LIMIT_MAX || bytes >= PAGE_BYTES_MAX {
+            next = Some(group.to_string());
+            break;
+        }
+    }
+    Ok(Reply { value: Listed { entries, next }, revision, provenance })
+}
+
+fn not_a_list() -> QueryFailure {
+    QueryFailure(FailureReason::Internal("a query for a list returned something else".to_owned()))
+}
