@@ -8,10 +8,12 @@ use quorate_client::Client;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use crate::budget::AgentBudget;
 use crate::catalog::{self, Catalog};
 use crate::config::Config;
 use crate::consul::{self, ConsulApi};
 use crate::dns::{DnsSockets, Zone};
+use crate::listener::listen;
 use crate::metrics::Metrics;
 
 /// An agent whose ports are open.
@@ -41,7 +43,7 @@ impl Agent {
             None => None,
         };
         let consul = match config.consul {
-            Some(address) => Some(TcpListener::bind(address).await.map_err(|why| BindError::Consul(address, why))?),
+            Some(address) => Some(listen(address).map_err(|why| BindError::Consul(address, why))?),
             None => None,
         };
         Ok(Self { client, config, dns, consul })
@@ -66,7 +68,8 @@ impl Agent {
         let mut parts = JoinSet::new();
         parts.spawn(catalog::follow(self.client.clone(), self.config.prefixes.clone(), catalog.clone()));
         if let Some(sockets) = self.dns {
-            parts.spawn(sockets.serve(Zone::new(&self.config, catalog.clone(), metrics.clone())));
+            let zone = Zone::new(&self.config, catalog.clone(), metrics.clone());
+            parts.spawn(sockets.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
         if let Some(listener) = self.consul {
             parts.spawn(consul::serve(listener, ConsulApi::new(self.client, self.config, catalog, metrics)));

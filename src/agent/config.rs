@@ -22,6 +22,14 @@ pub struct Config {
     pub allowed_hosts: Vec<String>,
     /// The client has a certificate. Keys and sessions then need servers that also ask for tokens.
     pub has_certificate: bool,
+    /// The memory budget in bytes, from which all limits on callers follow.
+    pub memory: usize,
+}
+
+impl Config {
+    /// The smallest memory budget. A smaller one gives the same limits.
+    pub const MEMORY_MIN: usize = 64 << 20;
+    pub const MEMORY_DEFAULT: usize = 1 << 30;
 }
 
 impl Default for Config {
@@ -35,6 +43,7 @@ impl Default for Config {
             prefixes: Vec::new(),
             allowed_hosts: Vec::new(),
             has_certificate: false,
+            memory: Self::MEMORY_DEFAULT,
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! An agent runs on each machine, and serves that machine's programs. It is a client of the
 //! servers: it has no id and no disk, and uses nothing but their public API. Its rules are protocol
-//! G1 to G4.
+//! G1 to G5.
 //!
 //! ```no_run
 //! use quorate_agent::{Agent, Config};
@@ -19,11 +19,13 @@
 //! - [`config`], [`agent`]: the settings, and the ports that are opened
 //! - [`catalog`]: the copy of the registry, and the watch that keeps it
 //! - [`dns`], [`consul`]: the two protocols
-//! - [`index`], [`listener`], [`metrics`]: small parts that they share
+//! - [`budget`], [`listener`]: the limits, and the connection that gives way at a limit
+//! - [`index`], [`metrics`]: small parts that the protocols share
 
 #![warn(unnameable_types)]
 
 mod agent;
+mod budget;
 mod catalog;
 mod config;
 mod consul;

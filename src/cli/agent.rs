@@ -6,11 +6,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use bytesize::ByteSize;
 use clap::Args;
 use quorate_agent::{Agent, BindError, Config, DnsName};
 use quorate_api::Mode;
 use quorate_client::Client;
-use quorate_server::{LogFormat, STDOUT, host_pattern, number};
+use quorate_server::{LogFormat, STDOUT, cgroup_limit, host_pattern, number};
 use serde_json::json;
 
 use super::Exit;
@@ -47,6 +48,10 @@ pub(super) struct AgentArgs {
     /// for all names below it, and * for any name
     #[arg(long, env = "QUORATE_ALLOW_HOST", value_name = "NAME", value_delimiter = ',', value_parser = host_pattern)]
     allow_host: Vec<String>,
+    /// The memory that the agent may use, such as 128MiB. The limits of connections, blocking
+    /// queries and responses follow from it [default: the limit of the cgroup, or 1GiB without one]
+    #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = memory_size)]
+    memory: Option<usize>,
     /// Give up a call to the servers after this many milliseconds
     #[arg(long, value_name = "MS", default_value_t = 2_000, value_parser = number::<u64>(100..=5_000))]
     timeout_ms: u64,
@@ -68,6 +73,13 @@ fn port(text: &str) -> Result<Port, &'static str> {
     }
 }
 
+fn memory_size(text: &str) -> Result<usize, String> {
+    let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
+    bytes
+        .filter(|bytes| *bytes >= Config::MEMORY_MIN)
+        .ok_or_else(|| format!("expected a size from {}MiB up, such as 128MiB or 1GiB", Config::MEMORY_MIN >> 20))
+}
+
 /// Runs an agent until SIGINT or SIGTERM.
 pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     if args.dns.0.is_none() && args.consul.0.is_none() {
@@ -75,6 +87,13 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     }
     raise_descriptor_limit();
     args.servers.shuffle();
+    let memory = args.memory.or_else(cgroup_limit).unwrap_or(Config::MEMORY_DEFAULT);
+    if memory < Config::MEMORY_MIN {
+        tracing::warn!(
+            "callers can exhaust the memory of this cgroup: raise its limit to {}MiB",
+            Config::MEMORY_MIN >> 20
+        );
+    }
     let config = Config {
         dns: args.dns.0,
         consul: args.consul.0,
@@ -84,6 +103,7 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         prefixes: args.prefix,
         allowed_hosts: args.allow_host,
         has_certificate: args.servers.has_certificate(),
+        memory,
     };
     let client = args.servers.client(args.mode, Duration::from_millis(args.timeout_ms));
     connect::run(client.map(|client| async {

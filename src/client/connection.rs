@@ -27,6 +27,8 @@ use super::world::ByteStream;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// The longest response that is read. A full page with the longest metas has about 20 MiB.
 const RESPONSE_LEN_MAX: usize = 64 << 20;
+/// The largest read buffer. An idle connection keeps its buffer, which would grow to 400 KiB.
+const BUFFER_LEN_MAX: usize = 64 << 10;
 
 /// A whole response.
 #[derive(Debug)]
@@ -65,7 +67,8 @@ impl Connection {
                 })?)
             }
         };
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
+        let handshake = http1::Builder::new().max_buf_size(BUFFER_LEN_MAX).handshake(TokioIo::new(stream));
+        let (sender, driver) = handshake.await.map_err(|error| unreachable(&error))?;
         Ok(Self { sender, driver, last_used: Instant::now() })
     }
 

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_api::{
-    Change, ChangeSet, Code, CodeKind, Entry, Filter, Mode, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Change, ChangeSet, Code, CodeKind, Entry, Filter, Holder, Meta, Mode, Position, WatchEvent, WatchFrom,
+    WatchMessage, WatchRequest,
 };
 
 use super::client::Client;
@@ -63,6 +64,7 @@ pub struct Watch {
     stream: FailoverStream,
     filter: Filter,
     with_state: bool,
+    keeps_name_metas: bool,
     /// The position at which the next server continues.
     from: WatchFrom,
     /// The pages so far, while the state is being read.
@@ -83,6 +85,7 @@ impl Client {
             stream: FailoverStream::new(self, WATCH_EVENT_LEN_MAX),
             filter,
             with_state: false,
+            keeps_name_metas: true,
             from: WatchFrom::Now,
             pages: None,
             view: None,
@@ -104,6 +107,13 @@ impl Watch {
     pub fn with_state(mut self) -> Self {
         self.with_state = true;
         self.pages = Some(Vec::new());
+        self
+    }
+
+    /// Replaces the meta of each name that is added or updated with an empty one, so that the
+    /// [copy](Watch::entries) stays small. Members keep their metas.
+    pub fn without_name_metas(mut self) -> Self {
+        self.keeps_name_metas = false;
         self
     }
 
@@ -201,7 +211,8 @@ impl Watch {
             self.from = WatchFrom::Resume(position);
         }
         match event {
-            WatchEvent::State(entries) => {
+            WatchEvent::State(mut entries) => {
+                entries.iter_mut().for_each(|entry| self.trim(entry));
                 if let Some(pages) = &mut self.pages {
                     pages.push(entries);
                 }
@@ -214,6 +225,11 @@ impl Watch {
             WatchEvent::Change(changes) => {
                 self.stream.reset_backoff();
                 let mut set = Arc::unwrap_or_clone(changes);
+                for change in &mut set.changes {
+                    if let Change::Registered { entry, .. } | Change::Updated { entry, .. } = change {
+                        self.trim(entry);
+                    }
+                }
                 if let Some(view) = &mut self.view {
                     set.changes = set.changes.into_iter().filter_map(|it| view.apply(it, self.is_unsure)).collect();
                 }
@@ -256,6 +272,12 @@ impl Watch {
             WatchEvent::Resync => self.resync(),
             // The reader was too slow, but the history may still have what it missed.
             WatchEvent::Overflow => self.change_server(),
+        }
+    }
+
+    fn trim(&self, entry: &mut Entry) {
+        if !self.keeps_name_metas && matches!(entry.holder, Holder::Owner(..)) {
+            entry.meta = Meta::empty();
         }
     }
 

@@ -54,7 +54,7 @@ pub use crate::net::identity::{RELEASE, Versions};
 pub use crate::node::config::{Config, ConflictPolicy, LogFormat, ServeArgs};
 pub use crate::node::flags::{host_pattern, node_name, number, peer_address};
 pub use crate::node::identity::StoredIdentity;
-pub use crate::node::memory::purge_in_background;
+pub use crate::node::memory::{cgroup_limit, purge_in_background};
 pub use crate::node::node::RunningNode;
 pub use crate::node::restore::{RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup, restore, verify_backup};
 pub use crate::panics::end_process_on_panic;

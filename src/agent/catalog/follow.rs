@@ -49,7 +49,9 @@ impl Follower {
     async fn follow_one_watch(&mut self) -> Result<(), String> {
         let scope = self.scope().await?;
         let (name_prefixes, group_prefixes) = (self.prefixes.clone(), self.prefixes.clone());
-        let mut watch = self.client.watch(Filter { name_prefixes, group_prefixes, ..Filter::default() }).with_state();
+        let filter = Filter { name_prefixes, group_prefixes, ..Filter::default() };
+        // The metas of names are the values of keys, which are never served from the copy.
+        let mut watch = self.client.watch(filter).with_state().without_name_metas();
         // The number of the stream for which the scope is known to be right.
         let mut checked_stream = 0;
         // The copy may have entries that the watch does not have.

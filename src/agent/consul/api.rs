@@ -1,21 +1,20 @@
 //! The state that all calls share, and their way to the servers.
 
 use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_api::{Action, Answer, CredentialBody, Outcome, Query, Reply};
-use quorate_client::{AccessToken, Call, Client};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use quorate_api::{Action, Answer, ChangedBody, Code, CredentialBody, NameSelection, Outcome, Query, Reply};
+use quorate_client::{AccessToken, Call, CallError, Cause, Client};
 
+use super::limits::{FairQueue, SharedLimits};
 use super::response::ApiError;
+use crate::budget::AgentBudget;
 use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::metrics::Metrics;
 
-pub(super) const CONNECTIONS_MAX: usize = 4_096;
-/// Blocking queries leave a quarter of the connections for other calls, such as renewals.
-const BLOCKING_QUERIES_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 /// Beyond this many reads all are forgotten, which only wakes each blocking query once in vain.
 const REMEMBERED_READS_MAX: usize = 16_384;
 
@@ -26,11 +25,23 @@ pub(crate) struct ConsulApi {
     pub(super) config: Config,
     pub(super) catalog: Arc<Catalog>,
     pub(super) metrics: Arc<Metrics>,
-    blocking: Semaphore,
+    pub(super) budget: AgentBudget,
+    pub(super) limits: SharedLimits,
     /// A server was seen to ask for tokens.
     servers_need_tokens: AtomicBool,
-    /// For the hash of each read of keys: the hash of its last answer, and that answer's index.
-    indexes: Mutex<HashMap<u64, (u64, u64)>>,
+    /// The last result of each read of keys, by the hash of its keys and its access token.
+    reads: Mutex<HashMap<u64, LastRead>>,
+}
+
+/// The last result of a read, without its data.
+#[derive(Clone, Debug)]
+pub(super) struct LastRead {
+    /// The hash of the keys.
+    pub digest: u64,
+    pub index: u64,
+    /// For a list: a change check that preceded the read. The result is current for as long as
+    /// nothing has changed since that check.
+    pub check: Option<Arc<ChangedBody>>,
 }
 
 /// The registry, with the rights of one caller and never those of the agent.
@@ -38,24 +49,27 @@ pub(crate) struct ConsulApi {
 pub(super) struct Registry<'a> {
     pub client: Client,
     pub token: &'a AccessToken,
+    /// The queue in which each request to a server waits.
+    pub queue: &'a FairQueue,
 }
 
 impl ConsulApi {
     pub fn new(client: Client, config: Config, catalog: Arc<Catalog>, metrics: Arc<Metrics>) -> Self {
-        let blocking = Semaphore::new(BLOCKING_QUERIES_MAX);
+        let budget = AgentBudget::of(&config);
         Self {
             client,
             config,
             catalog,
             metrics,
-            blocking,
+            budget,
+            limits: SharedLimits::new(&budget),
             servers_need_tokens: AtomicBool::new(false),
-            indexes: Mutex::default(),
+            reads: Mutex::default(),
         }
     }
 
-    pub(super) fn registry<'a>(&self, token: &'a AccessToken) -> Registry<'a> {
-        Registry { client: self.client.clone(), token }
+    pub(super) fn registry<'a>(&'a self, token: &'a AccessToken) -> Registry<'a> {
+        Registry { client: self.client.clone(), token, queue: &self.limits.requests }
     }
 
     /// Refuses a call that would be let in by the agent's certificate alone.
@@ -71,38 +85,55 @@ impl ConsulApi {
         Ok(())
     }
 
-    /// Returns the permit that a query needs before it waits.
-    pub(super) fn start_blocking(&self) -> Result<SemaphorePermit<'_>, ApiError> {
-        let too_many =
-            format!("{BLOCKING_QUERIES_MAX} blocking queries wait already: try again, or start another agent");
-        self.blocking.try_acquire().map_err(|_| ApiError::new(429, too_many))
+    pub(super) fn last_read(&self, read: u64) -> Option<LastRead> {
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner).get(&read).cloned()
     }
 
-    pub(super) fn blocking_queries(&self) -> usize {
-        BLOCKING_QUERIES_MAX - self.blocking.available_permits()
-    }
-
-    /// Returns the index of a read's answer: the last one while the answer is the same, and else a
-    /// greater one, from `fresh` on.
+    /// Remembers the result of a read, and returns its index: the last one while the result is the
+    /// same, and otherwise a greater one, from the proposed index on.
     ///
     /// The registry keeps no trace of a deleted name, so only the agent can give an absent key or a
     /// list an index that changes exactly when the answer does.
-    pub(super) fn index_of(&self, read: u64, answer: u64, fresh: u64) -> u64 {
-        let mut indexes = self.indexes.lock().unwrap_or_else(PoisonError::into_inner);
-        if indexes.len() >= REMEMBERED_READS_MAX {
-            indexes.clear();
+    pub(super) fn remember(&self, read: u64, mut result: LastRead) -> u64 {
+        let mut reads = self.reads.lock().unwrap_or_else(PoisonError::into_inner);
+        if reads.len() >= REMEMBERED_READS_MAX {
+            reads.clear();
         }
-        let (last_answer, index) = indexes.entry(read).or_insert((answer, fresh));
-        if *last_answer != answer {
-            (*last_answer, *index) = (answer, fresh.max(*index + 1));
-        }
-        *index
+        let index = match reads.get(&read) {
+            Some(last) if last.digest == result.digest => last.index,
+            Some(last) => result.index.max(last.index + 1),
+            None => result.index,
+        };
+        result.index = index;
+        reads.insert(read, result);
+        index
     }
 }
 
 impl Registry<'_> {
+    /// Sends a request with the caller's access token when it is the caller's turn.
+    pub async fn call<'c, T, E: CallError>(&'c self, call: Call<'c, T, E>) -> Result<T, ApiError> {
+        let _turn = self.queue.wait(self.token).await?;
+        // Boxed, so that the many requests that only wait do not carry the space for this future.
+        Ok(Box::pin(self.client.call(call.with_token(self.token))).await?)
+    }
+
+    /// Makes a change check. Returns none if the server is too old to have them.
+    pub async fn check_changed(
+        &self,
+        names: &NameSelection,
+        since: Option<&str>,
+    ) -> Result<Option<ChangedBody>, ApiError> {
+        let _turn = self.queue.wait(self.token).await?;
+        let call = Call::changed(self.client.mode(), names, since).with_token(self.token);
+        match Box::pin(self.client.call(call)).await {
+            Err(error) if matches!(error.cause(), Some(Cause::Rejected { code: Code::NoSuchRoute, .. })) => Ok(None),
+            result => Ok(Some(result?)),
+        }
+    }
+
     async fn rights(&self) -> Result<CredentialBody, ApiError> {
-        Ok(self.client.call(Call::credential().with_token(self.token)).await?)
+        self.call(Call::credential()).await
     }
 
     /// Refuses a caller who may not write this key, and all that begin with it. For a write that
@@ -115,17 +146,22 @@ impl Registry<'_> {
     }
 
     pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, ApiError> {
-        Ok(self.client.call(Call::query(self.client.mode(), query).with_token(self.token)).await?)
+        self.call(Call::query(self.client.mode(), query)).await
     }
 
     /// Executes a command that means the same if it is applied twice.
     pub async fn execute(&self, action: &Action) -> Result<Outcome, ApiError> {
-        Ok(self.client.call(Call::execute(self.client.mode(), action).with_token(self.token)).await?.value)
+        Ok(self.call(Call::execute(self.client.mode(), action)).await?.value)
     }
 
     /// Executes a command whose refusal has to prove that it was not applied.
     pub async fn execute_once(&self, action: &Action) -> Result<Outcome, ApiError> {
-        let call = Call::execute(self.client.mode(), action).with_token(self.token).at_most_once();
-        Ok(self.client.call(call).await?.value)
+        Ok(self.call(Call::execute(self.client.mode(), action).at_most_once()).await?.value)
     }
+}
+
+pub(super) fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }

@@ -3,13 +3,17 @@
 //! - [`server`], [`routes`]: connections, and the list of calls
 //! - [`api`]: what all calls share
 //! - [`request`], [`response`], [`duration`]: parameters, answers and errors, as Consul writes them
+//! - [`limits`], [`body`]: the queues and the memory that callers share (protocol G5)
 //! - [`services`]: the catalog, from the agent's copy
-//! - [`key`], [`reads`], [`writes`]: keys, as names at the servers (protocol G2 and G3)
+//! - [`key`], [`reads`], [`lists`], [`writes`]: keys, as names at the servers (protocol G2 and G3)
 //! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
 
 mod api;
+mod body;
 mod duration;
 mod key;
+mod limits;
+mod lists;
 mod reads;
 mod request;
 mod response;

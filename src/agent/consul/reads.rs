@@ -1,45 +1,53 @@
 //! `GET kv`: reads of keys at the servers, and blocking ones (protocol G3).
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_api::{Answer, Consistency, Mode, Name, PAGE_LIMIT_MAX, Page, Query, Refusal, Revision};
-use tokio::sync::broadcast;
+use quorate_api::{Answer, ChangedBody, Consistency, Mode, Name, NameSelection, Query, Refusal, Revision};
+use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::api::{ConsulApi, Registry};
+use super::api::{ConsulApi, LastRead, Registry, hash};
 use super::key::{Key, revision_index};
+use super::lists::{KeyPage, read_list};
 use super::request::{Blocking, ConsulRequest};
 use super::response::{ApiError, HttpResponse, plain, with_index};
+use super::session_id::SessionId;
 use super::sessions::has_lapsed;
 use crate::index::next_index;
 
-/// A blocking read is repeated this often, and whenever the agent's watch reports its key.
+/// A blocking read is confirmed this often, and whenever the agent's watch reports its key.
 const CONFIRM_PERIOD: Duration = Duration::from_secs(1);
 /// A blocking read fails once its last success began this long ago.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most bytes of keys and values in one list.
-const LIST_BYTES_MAX: usize = 32 << 20;
-
-/// The keys that a read is about.
-#[derive(Clone, Debug, Hash)]
-enum Selection {
-    One(Name),
-    Prefix(String),
-}
 
 /// One read, which may be repeated.
 struct KeyRead<'a> {
     api: &'a ConsulApi,
+    request: &'a ConsulRequest,
     registry: Registry<'a>,
-    selection: Selection,
+    selection: NameSelection,
     is_stale: bool,
+    /// True once the list has turned out to have several pages.
+    has_several_pages: AtomicBool,
 }
 
 /// The result of a read.
 struct Found {
-    keys: Vec<Key>,
+    response: HttpResponse,
     index: u64,
+    /// None if only another read can confirm this one.
+    baseline: Option<Baseline>,
+}
+
+/// The means to confirm the result of a read without its data. The result includes every change of
+/// its keys up to the position of `check`.
+struct Baseline {
+    check: Arc<ChangedBody>,
+    /// The session of a locked key, and whether it had lapsed. A session lapses without a write.
+    lock: Option<(SessionId, bool)>,
 }
 
 pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
@@ -48,118 +56,194 @@ pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> 
     if is_stale && request.has("consistent") {
         return Err(ApiError::bad("Cannot specify ?stale with ?consistent, conflicting semantics."));
     }
-    let is_list = request.has("recurse") || request.has("keys");
-    let selection = if is_list { Selection::Prefix(key.to_owned()) } else { Selection::One(parse_name(key)?) };
+    let selection = match request.is_for_prefix() {
+        true => NameSelection::Prefix(key.to_owned()),
+        false => NameSelection::One(parse_name(key)?),
+    };
+    let blocking = request.blocking()?;
+
     let mut registry = api.registry(&request.token);
     if is_stale && api.client.mode() == Mode::Cp {
         registry.client = registry.client.reading(Consistency::Stale);
     }
-    let read = KeyRead { api, registry, selection, is_stale };
-    let Found { keys, index } = match request.blocking()? {
+    if blocking.is_some() {
+        registry.queue = &api.limits.confirmations;
+    }
+    let read = KeyRead { api, request, registry, selection, is_stale, has_several_pages: AtomicBool::new(false) };
+    let found = match blocking {
         Some(blocking) => read.wait(blocking).await?,
-        None => read.once().await?,
+        // With the check, a blocking query that follows this list does not have to read it again.
+        None if request.is_for_prefix() => read.once(read.check(None).await?).await?,
+        None => read.once(None).await?,
     };
-    let response = match &keys[..] {
-        [] if !(request.has("keys") && key.is_empty()) => plain(404, "text/plain", ""),
-        _ if request.has("keys") => request.json(&key_names(&keys, key, request.get("separator").unwrap_or_default())),
-        [only] if request.has("raw") && !is_list => plain(200, "text/plain", only.content.value.clone()),
-        _ => request.json(&keys.iter().map(Key::json).collect::<Vec<_>>()),
-    };
-    Ok(with_index(response, index, !is_stale || api.catalog.read().is_current()))
+    Ok(with_index(found.response, found.index, !is_stale || api.catalog.read().is_current()))
 }
 
 pub(super) fn parse_name(key: &str) -> Result<Name, ApiError> {
     if key.is_empty() { Err(ApiError::bad("Missing key name")) } else { Ok(key.parse()?) }
 }
 
-/// Returns the names of keys, each up to the first separator after the prefix.
-fn key_names<'a>(keys: &'a [Key], prefix: &str, separator: &str) -> Vec<&'a str> {
-    let shorten = |name: &'a str| {
-        let at = name.strip_prefix(prefix).and_then(|rest| rest.find(separator)).filter(|_| !separator.is_empty());
-        at.map_or(name, |at| &name[..prefix.len() + at + separator.len()])
-    };
-    let mut names = keys.iter().map(|key| shorten(key.name.as_str())).collect::<Vec<_>>();
-    names.dedup();
-    names
-}
-
 impl KeyRead<'_> {
-    /// Reads until the index is not the caller's, or its time is up.
+    /// Waits until the index is not the caller's, or its time is up.
+    async fn wait(&self, blocking: Blocking) -> Result<Found, ApiError> {
+        let (end, is_over) = watch::channel(false);
+        let mut confirming = pin!(self.confirm_until(blocking.index, is_over));
+        tokio::select! {
+            result = &mut confirming => result,
+            () = self.request.wait_out(blocking) => {
+                end.send_replace(true);
+                confirming.await
+            }
+        }
+    }
+
+    /// Confirms once a second that the keys have this index.
     ///
     /// `consul lock` learns that it may have lost its lock only from the failure of this read. So
-    /// only a server's answer lets it go on, and not a watch that is silent.
-    async fn wait(&self, blocking: Blocking) -> Result<Found, ApiError> {
-        let _permit = self.api.start_blocking()?;
+    /// only a server's response lets it go on, and not a watch that is silent.
+    async fn confirm_until(&self, index: u64, mut is_over: watch::Receiver<bool>) -> Result<Found, ApiError> {
         let mut changes = self.api.catalog.name_changes();
-        let (mut confirmed, mut failure) = (Instant::now(), None);
+        let last_read = self.api.last_read(self.id()).filter(|last| last.index == index);
+        let mut baseline = last_read.and_then(|last| last.check).map(|check| Baseline { check, lock: None });
+        let mut confirmed = Instant::now();
+        let mut failure = None;
         loop {
             let began = Instant::now();
-            let limit = if self.is_stale { began } else { confirmed } + CONFIRM_TIMEOUT;
-            let result = timeout_at(limit, self.once()).await;
-            // An attempt that was cut short explains less than the one before it.
-            let result = result.unwrap_or_else(|_| Err(failure.take().unwrap_or(ApiError::new(500, "timed out"))));
-            let is_over = Instant::now() >= blocking.deadline;
+            if self.is_stale {
+                confirmed = began;
+            }
+            // The last response has the data even if nothing has changed.
+            if *is_over.borrow() {
+                baseline = None;
+            }
+            let result = tokio::select! {
+                biased;
+                result = self.read_if_changed(&mut baseline) => result,
+                // An attempt that was cut short explains less than the one before it.
+                () = self.expire(&mut confirmed) => Err(failure.take().unwrap_or(ApiError::new(500, "timed out"))),
+            };
+
+            let limit = confirmed + CONFIRM_TIMEOUT;
+            let must_respond = *is_over.borrow();
             match result {
-                Ok(found) if found.index != blocking.index || is_over => return Ok(found),
-                Ok(_) => (confirmed, failure) = (began, None),
-                Err(error) if is_over || !error.may_pass() => return Err(error),
+                Ok(Some(found)) if found.index != index || must_respond => return Ok(found),
+                Ok(found) => {
+                    baseline = found.map_or(baseline, |found| found.baseline);
+                    confirmed = confirmed.max(began);
+                    failure = None;
+                }
+                Err(error) if must_respond || !error.may_pass() => return Err(error),
                 Err(error) if Instant::now() >= limit && !self.is_stale => {
                     return Err(ApiError::new(500, format!("no server has confirmed this read for 5 s: {error}")));
                 }
                 Err(error) => failure = Some(error),
             }
             tokio::select! {
-                () = sleep_until((began + CONFIRM_PERIOD).min(blocking.deadline).min(limit)) => {}
-                () = self.selection.changed(&mut changes) => {}
+                () = sleep_until((began + CONFIRM_PERIOD).min(limit)) => {}
+                () = self.reported(&mut changes) => {}
+                _ = is_over.changed() => {}
             }
         }
     }
 
-    async fn once(&self) -> Result<Found, ApiError> {
-        let (keys, revision, own_index) = match &self.selection {
-            Selection::One(name) => {
-                let (key, revision) = read_key(&self.registry, name).await?;
-                // Patroni blocks at the `ModifyIndex` of its leader's key, not at the header's
-                // index.
-                let index = key.as_ref().map(Key::index);
-                (Vec::from_iter(key), revision, index)
+    /// Waits until the last confirmation is too old. A list of many pages can take longer than that
+    /// to read, so checks beside the read confirm that a server is still reachable.
+    async fn expire(&self, confirmed: &mut Instant) {
+        while Instant::now() < *confirmed + CONFIRM_TIMEOUT {
+            let limit = *confirmed + CONFIRM_TIMEOUT;
+            sleep_until(limit.min(Instant::now() + CONFIRM_PERIOD)).await;
+            let began = Instant::now();
+            if self.has_several_pages.load(Ordering::Relaxed)
+                && matches!(timeout_at(limit, self.check(None)).await, Ok(Ok(Some(_))))
+            {
+                *confirmed = began;
             }
-            Selection::Prefix(prefix) => {
-                let (keys, revision) = read_keys(&self.registry, prefix).await?;
-                (keys, revision, None)
-            }
-        };
+        }
+    }
+
+    /// Advances the baseline if a server confirms it, and otherwise reads the keys.
+    async fn read_if_changed(&self, baseline: &mut Option<Baseline>) -> Result<Option<Found>, ApiError> {
+        let check = self.check(baseline.as_ref()).await?;
+        if let (Some(baseline), Some(check)) = (baseline, &check)
+            && !check.changed
+            && check.scope == baseline.check.scope
+            && self.has_same_lock(baseline).await?
+        {
+            baseline.check = check.clone();
+            return Ok(None);
+        }
+        self.once(check).await.map(Some)
+    }
+
+    async fn check(&self, baseline: Option<&Baseline>) -> Result<Option<Arc<ChangedBody>>, ApiError> {
+        let since = baseline.and_then(|baseline| baseline.check.position.as_deref());
+        Ok(self.registry.check_changed(&self.selection, since).await?.map(Arc::new))
+    }
+
+    async fn has_same_lock(&self, baseline: &Baseline) -> Result<bool, ApiError> {
+        match baseline.lock.filter(|_| !self.is_stale) {
+            Some((session, had_lapsed)) => Ok(has_lapsed(&self.registry, &session).await? == had_lapsed),
+            None => Ok(true),
+        }
+    }
+
+    /// Reads the keys. `check` was made before this call.
+    async fn once(&self, check: Option<Arc<ChangedBody>>) -> Result<Found, ApiError> {
+        match &self.selection {
+            NameSelection::One(name) => self.one_key(name, check).await,
+            NameSelection::Prefix(prefix) => self.list(prefix, check).await,
+        }
+    }
+
+    async fn one_key(&self, name: &Name, check: Option<Arc<ChangedBody>>) -> Result<Found, ApiError> {
+        let (key, revision) = read_key(&self.registry, name).await?;
+        // Patroni blocks at the `ModifyIndex` of its leader's key, not at the header's index.
+        let own_index = key.as_ref().map(Key::index);
         // A key's own index is remembered, so that the index still rises when the key is deleted.
-        let fresh = own_index.unwrap_or_else(|| match revision {
-            Revision::Cp(_) => revision_index(&revision).unwrap_or(1),
-            Revision::Ap(_) => next_index(0),
-        });
-        let index = self.api.index_of(hash((&self.selection, self.registry.token)), hash(&keys), fresh);
-        Ok(Found { keys, index: own_index.unwrap_or(index) })
-    }
-}
+        let index = own_index.unwrap_or_else(|| fresh_index(&revision));
+        let index = self.api.remember(self.id(), LastRead { digest: hash(&key), index, check: None });
 
-impl Selection {
-    /// Waits until one of these keys may have changed.
-    async fn changed(&self, changes: &mut broadcast::Receiver<Name>) {
-        while let Ok(name) = changes.recv().await {
-            let is_wanted = match self {
-                Self::One(own) => *own == name,
-                Self::Prefix(prefix) => name.as_str().starts_with(prefix),
-            };
-            if is_wanted {
-                break;
-            }
-        }
-        // The next read covers all changes so far.
+        let lock = key.as_ref().and_then(|key| Some((key.session()?, key.has_lapsed)));
+        let baseline = check.filter(|check| check.precedes(&revision)).map(|check| Baseline { check, lock });
+        let response = match key {
+            None => plain(404, "text/plain", ""),
+            Some(key) if self.request.has("raw") => plain(200, "text/plain", key.content.value),
+            Some(key) => self.request.json(&[key.json()]),
+        };
+        Ok(Found { response, index: own_index.unwrap_or(index), baseline })
+    }
+
+    async fn list(&self, prefix: &str, mut check: Option<Arc<ChangedBody>>) -> Result<Found, ApiError> {
+        let on_page = |page: &KeyPage<'_>| {
+            check.take_if(|check| !check.precedes(&page.revision));
+            self.has_several_pages.fetch_or(page.next.is_some(), Ordering::Relaxed);
+        };
+        let list = read_list(self.api, &self.registry, self.request, prefix, on_page).await?;
+
+        let result = LastRead { digest: list.digest, index: fresh_index(&list.revision), check: check.clone() };
+        let index = self.api.remember(self.id(), result);
+        Ok(Found { response: list.response, index, baseline: check.map(|check| Baseline { check, lock: None }) })
+    }
+
+    /// Returns the number under which the agent remembers the last result of this read.
+    fn id(&self) -> u64 {
+        hash((&self.selection, self.registry.token))
+    }
+
+    /// Waits until the agent's watch reports that one of the keys may have changed.
+    async fn reported(&self, changes: &mut broadcast::Receiver<Name>) {
+        while changes.recv().await.is_ok_and(|name| !self.selection.contains(&name)) {}
+        // The next check covers all changes so far.
         *changes = changes.resubscribe();
     }
 }
 
-fn hash(value: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
+/// Returns the index for a result that has none of its own.
+fn fresh_index(revision: &Revision) -> u64 {
+    match revision {
+        Revision::Cp(_) => revision_index(revision).unwrap_or(1),
+        Revision::Ap(_) => next_index(0),
+    }
 }
 
 /// Reads a key, and the revision of the registry. A stale read does not ask about the key's
@@ -176,27 +260,5 @@ pub(super) async fn read_key(registry: &Registry<'_>, name: &Name) -> Result<(Op
         }
         Answer::Refused(Refusal::NotFound) => Ok((None, reply.revision)),
         other => Err(ApiError::unexpected(&other)),
-    }
-}
-
-/// Reads the keys with a prefix in their order, and the revision of the last page.
-pub(super) async fn read_keys(registry: &Registry<'_>, prefix: &str) -> Result<(Vec<Key>, Revision), ApiError> {
-    let (mut keys, mut bytes, mut after) = (Vec::new(), 0, None);
-    loop {
-        let page = Page { prefix: prefix.to_owned(), after, limit: PAGE_LIMIT_MAX };
-        let reply = registry.query(&Query::Names { page }).await?;
-        let Answer::Entries { entries, next } = reply.value else { return Err(ApiError::unexpected(&reply.value)) };
-        for entry in entries {
-            let key = Key::of(entry)?;
-            bytes += size_of::<Key>() + key.name.as_str().len() + key.content.value.len();
-            keys.push(key);
-        }
-        if bytes > LIST_BYTES_MAX {
-            return Err(ApiError::new(413, "the keys with this prefix have more than 32 MiB: ask for a longer prefix"));
-        }
-        if next.is_none() {
-            return Ok((keys, reply.revision));
-        }
-        after = next;
     }
 }

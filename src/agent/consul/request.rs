@@ -1,10 +1,11 @@
 //! A request with its parameters. A parameter that a call does not know is refused: it may be a
 //! filter, and its caller would take the answer for a filtered one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::request::Parts;
@@ -13,11 +14,12 @@ use quorate_api::host::{is_allowed, without_port};
 use quorate_api::path::{unquote, unquote_parameter};
 use quorate_client::AccessToken;
 use serde::Serialize;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::duration;
 use super::response::{ApiError, HttpResponse, plain};
 use crate::config::Config;
+use crate::listener::Admission;
 
 /// No value that is longer than this fits in a meta.
 const BODY_LEN_MAX: usize = 16 * 1024;
@@ -25,6 +27,13 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The times for which Consul lets a query block.
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
+/// The time for which a query blocks without a slot.
+const WAIT_WITHOUT_SLOT: Duration = Duration::from_secs(1);
+/// A parameter of two bytes takes fifty once it is parsed.
+const PARAMETERS_MAX: usize = 128;
+/// The path and the access token are copied several times on their way to a server.
+const URL_LEN_MAX: usize = 4 * 1024;
+const TOKEN_LEN_MAX: usize = 1024;
 /// The parameters that every call takes. The last two allow an old answer, and demand nothing.
 const COMMON_PARAMETERS: [&str; 5] = ["dc", "token", "pretty", "stale", "cached"];
 
@@ -37,6 +46,7 @@ pub(super) struct ConsulRequest {
     pub token: AccessToken,
     pub body: Bytes,
     parameters: Vec<(String, String)>,
+    admission: Arc<Admission>,
 }
 
 /// The wish to wait until the index of an answer is another one.
@@ -47,9 +57,18 @@ pub(super) struct Blocking {
 }
 
 impl ConsulRequest {
-    pub async fn read(request: Request<Incoming>, config: &Config) -> Result<Self, ApiError> {
+    pub async fn read(
+        request: Request<Incoming>,
+        admission: Arc<Admission>,
+        config: &Config,
+    ) -> Result<Self, ApiError> {
         let (head, body) = request.into_parts();
         check_host(&head, config)?;
+        let url = head.uri.path_and_query().map_or("", |url| url.as_str());
+        if url.len() > URL_LEN_MAX || head.uri.query().unwrap_or_default().split('&').count() > PARAMETERS_MAX {
+            let why = format!("the URL is too long: send at most {URL_LEN_MAX} bytes and {PARAMETERS_MAX} parameters");
+            return Err(ApiError::bad(why));
+        }
         let bad_url = |why| ApiError::bad(format!("cannot decode the URL: {why}"));
         let path = unquote(head.uri.path()).map_err(bad_url)?.into_owned();
         let mut parameters = Vec::new();
@@ -59,7 +78,7 @@ impl ConsulRequest {
             parameters.push((decode(name)?, decode(value)?));
         }
         let (method, token, body) = (head.method.clone(), AccessToken::default(), read_body(body).await?);
-        let mut request = Self { method, path, token, body, parameters };
+        let mut request = Self { method, path, token, body, parameters, admission };
         request.token = request.find_token(&head)?;
         let own = config.datacenter.as_str();
         if let Some(other) = request.all("dc").find(|dc| !dc.is_empty() && !dc.eq_ignore_ascii_case(own)) {
@@ -81,6 +100,7 @@ impl ConsulRequest {
         let bearer = authorization.as_deref().and_then(|value| value.split_once(' '));
         let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
         match [self.get("token"), own.as_deref(), bearer].into_iter().flatten().find(|token| !token.is_empty()) {
+            Some(token) if token.len() > TOKEN_LEN_MAX => Err(ApiError::forbidden(&"the access token is too long")),
             Some(token) => AccessToken::new(token).map_err(|why| ApiError::forbidden(&why)),
             None => Ok(AccessToken::default()),
         }
@@ -114,6 +134,10 @@ impl ConsulRequest {
         self.get(name).is_some()
     }
 
+    pub fn is_for_prefix(&self) -> bool {
+        self.has("recurse") || self.has("keys")
+    }
+
     pub fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let bad = |text| ApiError::bad(format!("{name} has to be a number from 0 to 2^64 - 1, not {text:?}"));
         self.get(name).map(|text| text.parse().map_err(|_| bad(text))).transpose()
@@ -125,6 +149,17 @@ impl ConsulRequest {
         let wait = wait.transpose()?.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
         let index = if self.get("index") == Some("") { None } else { self.number("index")? };
         Ok(index.filter(|index| *index > 0).map(|index| Blocking { index, deadline: Instant::now() + wait }))
+    }
+
+    /// Waits until a blocking query has to respond although nothing has changed. Consul's clients
+    /// accept an early response and ask again, whereas an error would end a `consul lock`.
+    pub async fn wait_out(&self, blocking: Blocking) {
+        if let Some(slot) = self.admission.take_blocking_slot() {
+            let _ = timeout_at(blocking.deadline, slot.hold()).await;
+        } else {
+            tracing::warn!("too many blocking queries: further ones return after 1 s; raise --memory");
+            sleep_until(blocking.deadline.min(Instant::now() + WAIT_WITHOUT_SLOT)).await;
+        }
     }
 
     /// Returns a 200 with JSON, indented if the caller has asked for that.
@@ -144,11 +179,19 @@ fn check_host(head: &Parts, config: &Config) -> Result<(), ApiError> {
     }
 }
 
-async fn read_body(body: Incoming) -> Result<Bytes, ApiError> {
-    match timeout(BODY_TIMEOUT, Limited::new(body, BODY_LEN_MAX).collect()).await {
-        Ok(Ok(whole)) => Ok(whole.to_bytes()),
-        Ok(Err(why)) if why.is::<LengthLimitError>() => Err(ApiError::too_large()),
-        Ok(Err(why)) => Err(ApiError::bad(format!("cannot read the body: {why}"))),
-        Err(_) => Err(ApiError::new(408, "the body did not arrive within 10 s")),
-    }
+async fn read_body(mut body: Incoming) -> Result<Bytes, ApiError> {
+    let reading = async {
+        // The chunks are copied, because each one would keep a whole read buffer alive.
+        let mut whole = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|why| ApiError::bad(format!("cannot read the body: {why}")))?;
+            let chunk = frame.into_data().unwrap_or_default();
+            if whole.len() + chunk.len() > BODY_LEN_MAX {
+                return Err(ApiError::too_large());
+            }
+            whole.extend_from_slice(&chunk);
+        }
+        Ok(Bytes::from(whole.into_boxed_slice()))
+    };
+    timeout(BODY_TIMEOUT, reading).await.map_err(|_| ApiError::new(408, "the body did not arrive within 10 s"))?
 }

@@ -3,16 +3,18 @@
 
 use std::fmt::{Debug, Display};
 
-use bytes::Bytes;
-use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Response, StatusCode};
 use quorate_api::{Code, IdentError};
 use quorate_client::{Cause, Error};
 
+use super::body::{ResponseBody, TooLong};
 use crate::catalog::Uncertain;
 
-pub(super) type HttpResponse = Response<Full<Bytes>>;
+pub(super) type HttpResponse = Response<ResponseBody>;
+
+/// Errors quote their request, whose escapes would make them longer than a short response.
+const LINE_LEN_MAX: usize = 4 * 1024;
 
 /// An answer that is no success.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -24,7 +26,8 @@ pub(super) struct ApiError {
 
 impl ApiError {
     pub fn new(status: u16, line: impl Into<String>) -> Self {
-        Self { status, line: line.into() }
+        let line: String = line.into();
+        Self { status, line: line[..line.floor_char_boundary(LINE_LEN_MAX)].to_owned() }
     }
 
     pub fn bad(line: impl Into<String>) -> Self {
@@ -51,7 +54,7 @@ impl ApiError {
 
     /// Returns whether a program has asked for something that the agent lacks or forbids.
     pub fn is_refusal(&self) -> bool {
-        matches!(self.status, 400 | 403 | 405 | 409 | 413 | 429 | 501)
+        matches!(self.status, 400 | 403 | 405 | 409 | 413 | 501)
     }
 
     pub fn into_response(self) -> HttpResponse {
@@ -72,6 +75,13 @@ impl From<Error> for ApiError {
     }
 }
 
+impl From<TooLong> for ApiError {
+    fn from(_: TooLong) -> Self {
+        let advice = "ask for less, such as a longer prefix or ?keys with a separator, or raise the agent's --memory";
+        Self::new(413, format!("the response does not fit into the agent's memory: {advice}"))
+    }
+}
+
 impl From<Uncertain> for ApiError {
     fn from(why: Uncertain) -> Self {
         Self::new(500, why.to_string())
@@ -84,8 +94,12 @@ impl From<IdentError> for ApiError {
     }
 }
 
-pub(super) fn plain(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> HttpResponse {
-    let mut response = Response::new(Full::new(body.into()));
+pub(super) fn plain(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> HttpResponse {
+    typed(status, content_type, ResponseBody::short(body.into()))
+}
+
+pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody) -> HttpResponse {
+    let mut response = Response::new(body);
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     // A raw value may be HTML that somebody else has written.

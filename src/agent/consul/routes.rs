@@ -1,31 +1,42 @@
 //! The list of calls, and those that are about the agent itself.
 
+use std::sync::Arc;
+
 use hyper::body::Incoming;
 use hyper::{Method, Request};
 use quorate_api::Mode;
-use quorate_client::Call;
+use quorate_client::{AccessToken, Call};
 use serde_json::json;
 
-use super::api::ConsulApi;
+use super::api::{ConsulApi, hash};
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, plain};
 use super::services::{self, Listing};
 use super::{reads, sessions, writes};
+use crate::listener::{Activity, Admission};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Answers one request.
-pub(super) async fn route(api: &ConsulApi, request: Request<Incoming>) -> Result<HttpResponse, ApiError> {
+pub(super) async fn route(
+    api: &ConsulApi,
+    admission: &Arc<Admission>,
+    request: Request<Incoming>,
+) -> Result<HttpResponse, ApiError> {
     match request.uri().path() {
         "/livez" => return Ok(plain(200, "text/plain", "ok\n")),
         "/readyz" => return ready(api),
-        "/metrics" => return Ok(metrics(api)),
+        "/metrics" => return Ok(metrics(api, admission)),
         _ => {}
     }
-    let request = &ConsulRequest::read(request, &api.config).await?;
+    let request = &ConsulRequest::read(request, admission.clone(), &api.config).await?;
     let path = request.path.strip_prefix("/v1/").unwrap_or_default();
     if path.starts_with("kv") || path.starts_with("session/") {
+        let caller = hash(&request.token);
+        admission.begin(if request.is_for_prefix() { Activity::Prefix(caller) } else { Activity::Key(caller) });
         api.check_own_rights(&request.token).await?;
+    } else {
+        admission.begin(Activity::Public);
     }
     if let Some(key) = path.strip_prefix("kv/").or((path == "kv").then_some("")) {
         return match request.method {
@@ -82,14 +93,14 @@ fn ready(api: &ConsulApi) -> Result<HttpResponse, ApiError> {
     Ok(plain(200, "text/plain", "ok\n"))
 }
 
-fn metrics(api: &ConsulApi) -> HttpResponse {
+fn metrics(api: &ConsulApi, admission: &Admission) -> HttpResponse {
     let (metrics, state) = (&api.metrics, api.catalog.read());
     let (services, instances) = state.counts();
     metrics.services.set(services as i64);
     metrics.instances.set(instances as i64);
     metrics.is_complete.set(state.check_complete().is_ok().into());
     metrics.is_current.set(state.is_current().into());
-    metrics.blocking_queries.set(api.blocking_queries() as i64);
+    metrics.blocking_queries.set(admission.blocking_queries() as i64);
     plain(200, OPEN_METRICS, metrics.text())
 }
 
@@ -109,6 +120,8 @@ fn describe(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, Ap
 /// server that answers.
 async fn leader(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
+    // No server checks the access token of this caller, so all such callers share one queue.
+    let _turn = api.limits.requests.wait(&AccessToken::default()).await?;
     let cluster = api.client.call(Call::cluster()).await?;
     let leader = if api.client.mode() == Mode::Ap { Some(cluster.node) } else { cluster.leader };
     let address = cluster.nodes.iter().find(|node| Some(node.id) == leader).map_or("", |node| &node.peer);

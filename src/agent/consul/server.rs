@@ -10,34 +10,58 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::sleep;
 
-use super::api::{CONNECTIONS_MAX, ConsulApi};
+use super::api::ConsulApi;
 use super::response::HttpResponse;
 use super::routes::route;
-use crate::listener::accept;
+use crate::listener::{Activity, Admission, accept};
 
 /// The time for the head of a request, and between requests. Go's clients close an idle connection
 /// after 90 s. If the agent closed it first, a renewal that is sent just then would be lost.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
-const HEAD_LEN_MAX: usize = 32 * 1024;
+/// The time in which a new connection has to deliver a whole request.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
+const HEAD_LEN_MAX: usize = 16 * 1024;
 
 /// Serves the API for ever. A call is dropped when its caller hangs up.
 pub(crate) async fn serve(listener: TcpListener, api: ConsulApi) {
     let api = Arc::new(api);
-    accept(listener, CONNECTIONS_MAX, |stream| serve_connection(stream, api.clone())).await;
+    accept(listener, api.budget.http_connections, |stream, admission| serve_connection(stream, admission, api.clone()))
+        .await;
 }
 
-async fn serve_connection(stream: TcpStream, api: Arc<ConsulApi>) {
+async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, api: Arc<ConsulApi>) {
+    let never_opened = async {
+        sleep(OPENING_TIMEOUT).await;
+        if admission.activity() != Activity::Opening {
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = serve_requests(stream, &admission, &api) => {}
+        () = never_opened => {}
+    }
+}
+
+async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, api: &Arc<ConsulApi>) {
+    // A connection gets no buffers before it has sent something.
+    let _ = stream.readable().await;
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_LEN_MAX).title_case_headers(true);
-    let service = service_fn(|request| answer(api.clone(), request));
+    let service = service_fn(|request| Box::pin(answer(api.clone(), admission.clone(), request)));
     // An error is about this caller alone, and hyper has answered it if that was possible.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-async fn answer(api: Arc<ConsulApi>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
+async fn answer(
+    api: Arc<ConsulApi>,
+    admission: Arc<Admission>,
+    request: Request<Incoming>,
+) -> Result<HttpResponse, Infallible> {
     let (method, uri) = (request.method().clone(), request.uri().clone());
-    let response = route(&api, request).await.unwrap_or_else(|error| {
+    let mut response = route(&api, &admission, request).await.unwrap_or_else(|error| {
         // Many programs show only the status. The parameters are left out, as one may be a token.
         if error.is_refusal() {
             tracing::warn!(%method, path = uri.path(), %error, "a call was refused");
@@ -45,5 +69,20 @@ async fn answer(api: Arc<ConsulApi>, request: Request<Incoming>) -> Result<HttpR
         error.into_response()
     });
     api.metrics.consul_answers.get_or_create(&[("status", response.status().as_u16())]).inc();
+
+    let sent = response.body_mut().send_over(admission.clone());
+    if response.body().is_long() {
+        let len = response.body().unsent_len();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = sent => {}
+                () = api.limits.overdue(len) => {
+                    tracing::warn!(len, "a caller was disconnected because it did not read its response in time");
+                    admission.close();
+                }
+            }
+        });
+    }
     Ok(response)
 }

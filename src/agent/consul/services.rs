@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use tokio::time::timeout_at;
 
 use super::api::ConsulApi;
+use super::body::{JsonWriter, ResponseBody, SHORT_LEN_MAX, TooLong};
 use super::request::ConsulRequest;
-use super::response::{ApiError, HttpResponse, with_index};
+use super::response::{ApiError, HttpResponse, typed, with_index};
 use crate::catalog::{CatalogState, Host, Instance, Uncertain};
 
 /// A list that can be asked for, with the service or state in its path.
@@ -32,19 +32,37 @@ pub(super) async fn list(
 ) -> Result<HttpResponse, ApiError> {
     listing.check(request)?;
     if let Some(blocking) = request.blocking()? {
-        let _permit = api.start_blocking()?;
         // Subscribed before the first look, so that no change is missed.
         let mut changes = api.catalog.service_changes();
-        while listing.index(&api.catalog.read()) == blocking.index {
-            if timeout_at(blocking.deadline, changes.changed()).await.is_err() {
-                break;
+        let changed = async {
+            while listing.index(&api.catalog.read()) == blocking.index {
+                let _ = changes.changed().await;
             }
+        };
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = request.wait_out(blocking) => {}
         }
     }
+
     let tags = request.all("tag").filter(|tag| !tag.is_empty()).collect::<Vec<_>>();
-    let state = api.catalog.read();
-    let body = listing.body(&state, &tags, api.config.datacenter.as_str())?;
-    Ok(with_index(request.json(&body), listing.index(&state), state.is_current()))
+    let respond = |len_max| -> Result<Result<HttpResponse, TooLong>, Uncertain> {
+        let state = api.catalog.read();
+        let writer = JsonWriter::new(len_max, request.has("pretty"));
+        let body = listing.body(&state, &tags, api.config.datacenter.as_str(), writer)?;
+        Ok(body.map(|body| with_index(typed(200, "application/json", body), listing.index(&state), state.is_current())))
+    };
+    if let Ok(short) = respond(SHORT_LEN_MAX)? {
+        return Ok(short);
+    }
+
+    let _turn = api.limits.long_catalog.lock().await;
+    // Lets DNS and health probes run between two long responses, even on one core.
+    tokio::task::yield_now().await;
+    let mut response = respond(api.budget.response_len_max())??;
+    api.limits.reserve(response.body_mut()).await?;
+    Ok(response)
 }
 
 impl Listing<'_> {
@@ -72,30 +90,39 @@ impl Listing<'_> {
         }
     }
 
-    fn body(self, state: &CatalogState, tags: &[&str], datacenter: &str) -> Result<Value, Uncertain> {
-        let each = |service, write: &dyn Fn(&Instance) -> Value| -> Result<Value, Uncertain> {
-            Ok(state.instances(service, tags)?.into_iter().map(write).collect())
-        };
-        match self {
+    fn body(
+        self,
+        state: &CatalogState,
+        tags: &[&str],
+        datacenter: &str,
+        writer: JsonWriter,
+    ) -> Result<Result<ResponseBody, TooLong>, Uncertain> {
+        let instances = |service| state.instances(service, tags).map(Vec::into_iter);
+        Ok(match self {
             Self::Services => {
                 let mut services = BTreeMap::<&str, BTreeSet<&String>>::new();
                 for (group, instance) in state.all_instances()? {
                     services.entry(group.as_str()).or_default().extend(&instance.tags);
                 }
-                Ok(json!(services))
+                writer.value(&services)
             }
             Self::Nodes => {
                 let hosts = state.all_instances()?.into_iter().map(|(_, it)| &it.host).collect::<BTreeSet<_>>();
-                Ok(hosts.into_iter().map(|host| node(host, datacenter)).collect())
+                writer.array(hosts.into_iter().map(|host| node(host, datacenter)))
             }
-            Self::Instances(service) => each(service, &|instance| catalog_entry(service, instance, datacenter)),
-            Self::Health(service) => each(service, &|instance| health_entry(service, instance, datacenter)),
-            Self::Checks(service) => each(service, &|instance| check(service, instance)),
+            Self::Instances(service) => {
+                writer.array(instances(service)?.map(|it| catalog_entry(service, it, datacenter)))
+            }
+            Self::Health(service) => writer.array(instances(service)?.map(|it| health_entry(service, it, datacenter))),
+            Self::Checks(service) => writer.array(instances(service)?.map(|it| check(service, it))),
             Self::ChecksInState("any" | "passing") => {
-                Ok(state.all_instances()?.into_iter().map(|(group, it)| check(group.as_str(), it)).collect())
+                writer.array(state.all_instances()?.into_iter().map(|(group, it)| check(group.as_str(), it)))
             }
-            Self::ChecksInState(_) => state.check_complete().map(|()| json!([])),
-        }
+            Self::ChecksInState(_) => {
+                state.check_complete()?;
+                Ok(writer.end_array())
+            }
+        })
     }
 }
 

@@ -50,8 +50,8 @@ pub(super) async fn renew(api: &ConsulApi, request: &ConsulRequest, id: &str) ->
         return Err(not_found());
     }
     let lease = session.lease();
-    let keep_alive = Call::keep_alive(api.client.mode(), &lease, &[], &[]).with_token(&request.token);
-    match api.client.call(keep_alive).await? {
+    let keep_alive = Call::keep_alive(api.client.mode(), &lease, &[], &[]);
+    match registry.call(keep_alive).await? {
         Ok(_) => Ok(request.json(&[describe(api, &session)])),
         Err(Refusal::LeaseUnknown | Refusal::LeaseExpired) => Err(not_found()),
         Err(Refusal::LeaseForeign) => Err(foreign_session()),

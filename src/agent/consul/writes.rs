@@ -7,11 +7,13 @@
 use std::time::Duration;
 
 use quorate_api::{Action, Condition, EndTime, Name, Outcome, Refusal};
+use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
 use super::api::{ConsulApi, Registry};
 use super::key::{Content, Key};
-use super::reads::{parse_name, read_key, read_keys};
+use super::lists::read_page;
+use super::reads::{parse_name, read_key};
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse};
 use super::session_id::SessionId;
@@ -21,6 +23,8 @@ use super::sessions::{self, invalid_session};
 const RACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause after a lost race. It is random, so that the writers of a key take turns.
 const RACE_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Maximum number of keys in a batch, so that even the longest names fit into one request body.
+const DELETE_BATCH_LEN: usize = 500;
 
 /// A change of one key. `cas` is the `ModifyIndex` that the key must have, or 0 if it must be
 /// absent.
@@ -79,21 +83,70 @@ pub(super) async fn delete(api: &ConsulApi, request: &ConsulRequest, key: &str) 
     }
     // The list leaves out what the caller may not read.
     registry.check_write(key).await?;
-    let (keys, _) = read_keys(&registry, key).await?;
-    if let Some(foreign) = keys.iter().find(|key| key.is_foreign) {
-        return Err(foreign_name(foreign));
+    check_no_foreign_name(api, &registry, key).await?;
+
+    let mut deleted = 0;
+    match delete_pages(api, &registry, key, &mut deleted).await {
+        Ok(()) => Ok(request.json(&true)),
+        Err(error) if deleted == 0 => Err(error),
+        Err(error) => Err(ApiError::new(500, format!("deleted {deleted} keys, and then: {error}"))),
     }
-    let total = keys.len();
-    for (deleted, key) in keys.into_iter().enumerate() {
-        match write.apply(&registry, &key.name.clone(), Some(key)).await {
-            Ok(_) => {}
-            Err(error) if deleted == 0 => return Err(error),
-            Err(error) => {
-                return Err(ApiError::new(500, format!("deleted {deleted} of {total} keys, and then: {error}")));
-            }
+}
+
+/// Rejects a prefix with a name that no agent has written, before any of its keys is deleted.
+async fn check_no_foreign_name(api: &ConsulApi, registry: &Registry<'_>, prefix: &str) -> Result<(), ApiError> {
+    let mut after = None;
+    loop {
+        let page = read_page(api, registry, prefix, after).await?;
+        reject_foreign(&page.keys)?;
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
         }
     }
-    Ok(request.json(&true))
+}
+
+fn reject_foreign(keys: &[Key]) -> Result<(), ApiError> {
+    keys.iter().find(|key| key.is_foreign).map_or(Ok(()), |key| Err(foreign_name(key)))
+}
+
+/// Deletes the keys under a prefix, and counts them in `deleted` even if it then fails.
+async fn delete_pages(
+    api: &ConsulApi,
+    registry: &Registry<'_>,
+    prefix: &str,
+    deleted: &mut usize,
+) -> Result<(), ApiError> {
+    let mut after = None;
+    loop {
+        let page = read_page(api, registry, prefix, after).await?;
+        reject_foreign(&page.keys)?;
+        for keys in page.keys.chunks(DELETE_BATCH_LEN) {
+            delete_batch(registry, keys, deleted).await?;
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+async fn delete_batch(registry: &Registry<'_>, keys: &[Key], deleted: &mut usize) -> Result<(), ApiError> {
+    let unregister = |key: &Key| Action::Unregister { name: key.name.clone(), token: Some(key.token) };
+    let actions = keys.iter().map(unregister).collect::<Vec<_>>();
+    let outcomes = registry.call(Call::batch(registry.client.mode(), &actions).at_most_once()).await?.value;
+    let is_deleted = |outcome: &Outcome| *outcome == Outcome::Ended(EndTime::Now);
+    *deleted += outcomes.iter().filter(|outcome| is_deleted(outcome)).count();
+
+    for (key, outcome) in keys.iter().zip(&outcomes) {
+        // Somebody has written or deleted this key since it was listed.
+        if !is_deleted(outcome) {
+            let current = read_key(registry, &key.name).await?.0;
+            KeyWrite::Delete { cas: None }.apply(registry, &key.name, current).await?;
+            *deleted += 1;
+        }
+    }
+    Ok(())
 }
 
 impl KeyWrite {

@@ -11,9 +11,8 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::zone::{DATAGRAM_LEN_MAX, Protocol, Zone};
-use crate::listener::accept;
+use crate::listener::{Activity, Admission, accept, listen};
 
-const CONNECTIONS_MAX: usize = 512;
 /// The time for a caller to send its next query and to read the answer.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// With port 0, the port that UDP gets may be taken for TCP.
@@ -34,7 +33,7 @@ impl DnsSockets {
             let udp = UdpSocket::bind(wanted).await?;
             let address = udp.local_addr()?;
             attempts_left -= 1;
-            match TcpListener::bind(address).await {
+            match listen(address) {
                 Ok(tcp) => return Ok(Self { udp, tcp, address }),
                 Err(error) if attempts_left == 0 => return Err(error),
                 Err(_) => {}
@@ -47,9 +46,10 @@ impl DnsSockets {
     }
 
     /// Answers queries for ever.
-    pub async fn serve(self, zone: Zone) {
+    pub async fn serve(self, zone: Zone, connections_max: usize) {
         let zone = Arc::new(zone);
-        let connections = accept(self.tcp, CONNECTIONS_MAX, |stream| serve_connection(stream, zone.clone()));
+        let connections =
+            accept(self.tcp, connections_max, |stream, admission| serve_connection(stream, admission, zone.clone()));
         tokio::join!(serve_datagrams(self.udp, &zone), connections);
     }
 }
@@ -66,14 +66,24 @@ async fn serve_datagrams(socket: UdpSocket, zone: &Zone) {
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, zone: Arc<Zone>) {
-    while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(&mut stream, &zone)).await {}
+async fn serve_connection(mut stream: TcpStream, admission: Arc<Admission>, zone: Arc<Zone>) {
+    while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(&mut stream, &zone)).await {
+        admission.begin(Activity::Idle);
+        // A caller that pipelines its queries must not keep a thread from the others.
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Answers one query. Each message begins with its length (RFC 1035, section 4.2.2).
 async fn exchange(stream: &mut TcpStream, zone: &Zone) -> io::Result<()> {
-    let mut query = vec![0; usize::from(stream.read_u16().await?)];
+    let len = stream.read_u16().await?;
+    if len > DATAGRAM_LEN_MAX {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let mut query = vec![0; usize::from(len)];
     stream.read_exact(&mut query).await?;
     let answer = zone.answer(&query, Protocol::Tcp).ok_or(io::ErrorKind::InvalidData)?;
-    stream.write_all(&[&(answer.len() as u16).to_be_bytes(), &answer[..]].concat()).await
+    let framed = [&(answer.len() as u16).to_be_bytes(), &answer[..]].concat();
+    drop(answer);
+    stream.write_all(&framed).await
 }

@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
-use test_support::{skipped, until};
 
-use super::support::{ANSWER_TIMEOUT, assert_error, at_server, index, join, leave, member_ids, node_and_agent};
+use super::support::{ANSWER_TIMEOUT, at_server, index, join, leave, member_ids, node_and_agent};
 
 #[test]
 fn the_catalog_lists_members_as_instances_that_pass_their_check() {
@@ -90,35 +88,36 @@ fn a_blocking_query_ends_when_its_own_service_changes_or_its_time_is_up() {
 
 #[test]
 fn blocking_queries_leave_room_for_other_calls_and_end_with_their_callers() {
-    const BLOCKING_QUERIES_MAX: u64 = 3_072;
-    const CONNECTIONS_MAX: u64 = 4_096;
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.current.map(|current| current.max(2 * CONNECTIONS_MAX));
-    if setrlimit(Resource::Nofile, limit).is_err() {
-        return skipped("this process may not open 8,192 files");
-    }
-    let (_nodes, agent) = node_and_agent(&[]);
-    let call = format!("GET /v1/catalog/services?index={}", index(&agent.get("/v1/catalog/services")));
-    let mut waiting = Vec::new();
-    while (waiting.len() as u64) < BLOCKING_QUERIES_MAX {
-        // In steps that fit in the queue of the listener.
-        waiting.extend((0..96).map(|_| agent.send(&call, "", b"")));
-        agent.wait_blocking(waiting.len() as u64);
-    }
-    assert_error(&agent.call(&call, ""), 429, "3072 blocking queries wait already");
-    assert_error(&agent.call("GET /v1/kv/a?index=1", ""), 429, "3072 blocking queries wait already");
+    const BLOCKING_QUERIES_MAX: u64 = 120;
+    const CONNECTIONS_MAX: u64 = 160;
+    let (_nodes, agent) = node_and_agent(&["--memory", "64MiB"]);
+    let unchanged = index(&agent.get("/v1/catalog/services"));
+    let call = format!("GET /v1/catalog/services?index={unchanged}");
+    let oldest = agent.send(&call, "", b"");
+    agent.wait_blocking(1);
+    let waiting = (1..BLOCKING_QUERIES_MAX).map(|_| agent.send(&call, "", b"")).collect::<Vec<_>>();
+    agent.wait_blocking(BLOCKING_QUERIES_MAX);
+
+    // One more of the same kind returns early, but not so early that its caller would spin.
+    let began = Instant::now();
+    assert_eq!(index(&agent.call(&call, "")), unchanged);
+    assert!(began.elapsed() >= Duration::from_secs(1));
+    // A query of another kind takes the slot of the oldest one.
+    let of_key = agent.block("/v1/kv/a", "5m");
+    assert_eq!(index(&oldest.answer()), unchanged);
+
+    // Connections beyond the limit displace each other, and no blocking query.
+    let idle = (0..CONNECTIONS_MAX).map(|_| TcpStream::connect(agent.consul).unwrap()).collect::<Vec<_>>();
+    let mut first = &idle[0];
+    first.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+    assert_eq!(first.read(&mut [0]).unwrap(), 0);
+    assert_eq!(agent.metric("blocking_queries"), Some(BLOCKING_QUERIES_MAX));
+    assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::NXDomain);
     let session = agent.call("PUT /v1/session/create", r#"{"TTL":"1m"}"#).json();
     assert_eq!(agent.call(&format!("PUT /v1/session/renew/{}", session["ID"].as_str().unwrap()), "").status, 200);
-
-    // A caller beyond the last connection is turned away, and does not wait in silence.
-    let connect = |_| TcpStream::connect(agent.consul).unwrap();
-    let idle = (BLOCKING_QUERIES_MAX..=CONNECTIONS_MAX).map(connect).collect::<Vec<_>>();
-    let mut last = idle.last().unwrap();
-    last.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
-    assert_eq!(last.read(&mut [0]).unwrap(), 0);
-    assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::NXDomain);
+    assert!(agent.write("PUT /v1/kv/a", "written"));
+    assert_eq!(of_key.answer().status, 200);
 
     drop((waiting, idle));
-    until("the agent has room again", || crate::nodes::http(agent.consul.port(), "GET", "/livez", "").is_ok());
     agent.wait_blocking(0);
 }

@@ -100,6 +100,7 @@ fn an_agent_that_cannot_start_says_which_flag_to_change() {
         (&["--dns", &udp_taken], 3, "pass --dns off"),
         (&["--dns", "off", "--consul", "off"], 64, "nothing to serve"),
         (&["--dns", "8600"], 64, "IP:PORT"),
+        (&["--memory", "32MiB"], 64, "from 64MiB up"),
         (&["--domain", "a..b"], 64, "such as consul"),
         (&["--credential-file", "/no/such/file"], 64, "/no/such/file"),
     ] {

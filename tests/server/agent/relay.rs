@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 
@@ -30,13 +30,20 @@ pub struct Relay {
 struct RelayState {
     fault: Mutex<RelayFault>,
     changed: Condvar,
+    bytes: AtomicUsize,
+    queries: AtomicUsize,
 }
 
 impl Relay {
     pub fn start(server: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let shared = Arc::new(RelayState { fault: Mutex::new(RelayFault::None), changed: Condvar::new() });
+        let shared = Arc::new(RelayState {
+            fault: Mutex::new(RelayFault::None),
+            changed: Condvar::new(),
+            bytes: AtomicUsize::new(0),
+            queries: AtomicUsize::new(0),
+        });
         let state = shared.clone();
         thread::spawn(move || {
             for agent in listener.incoming().map_while(Result::ok) {
@@ -47,6 +54,15 @@ impl Relay {
             }
         });
         Self { port, shared }
+    }
+
+    /// Waits until so many more `GET` requests have passed. Returns the bytes of both directions.
+    #[track_caller]
+    pub fn bytes_during(&self, queries: usize) -> usize {
+        self.shared.bytes.store(0, Ordering::SeqCst);
+        self.shared.queries.store(0, Ordering::SeqCst);
+        until("the queries have passed", || self.shared.queries.load(Ordering::SeqCst) >= queries);
+        self.shared.bytes.load(Ordering::SeqCst)
     }
 
     pub fn set(&self, fault: RelayFault) {
@@ -78,6 +94,8 @@ impl RelayState {
     fn copy(&self, mut from: &TcpStream, mut to: &TcpStream, goes_on: impl Fn(&[u8]) -> bool) {
         let mut buffer = [0; 16_384];
         while let Ok(len @ 1..) = from.read(&mut buffer) {
+            self.bytes.fetch_add(len, Ordering::SeqCst);
+            self.queries.fetch_add(buffer[..len].starts_with(b"GET ").into(), Ordering::SeqCst);
             let is_silent = *self.fault.lock().unwrap() == RelayFault::Silence;
             if !is_silent && (!goes_on(&buffer[..len]) || to.write_all(&buffer[..len]).is_err()) {
                 break;

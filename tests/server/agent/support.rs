@@ -276,6 +276,23 @@ pub fn at_server(port: u16, method: &str, path: &str, body: &Value) -> Value {
     answer.json()
 }
 
+/// Applies commands at a server, in batches of this length.
+#[track_caller]
+pub fn apply_all(port: u16, mode: &str, batch_len: usize, commands: impl Iterator<Item = Value>) {
+    for batch in commands.collect::<Vec<_>>().chunks(batch_len) {
+        at_server(port, "POST", &format!("{mode}/batch?timeout_ms=30000"), &json!({ "commands": batch }));
+    }
+}
+
+/// Writes many keys with one value. All but the first go directly to the server, which is faster.
+#[track_caller]
+pub fn put_keys(agent: &Agent, port: u16, mode: &str, value_len: usize, keys: impl Iterator<Item = String>) {
+    assert!(agent.write("PUT /v1/kv/template", &"x".repeat(value_len)));
+    let entry = at_server(port, "GET", &format!("{mode}/names/template"), &Value::Null);
+    let register = |name| json!({ "register": { "name": name, "owner": entry["owner"], "meta": entry["meta"] } });
+    apply_all(port, mode, 500_000 / (value_len + 500), keys.map(register));
+}
+
 /// Lets members join a group, all with these tags. Waits for a leader if there is none.
 #[track_caller]
 pub fn join(port: u16, mode: &str, group: &str, members: &[&str], tags: &[&str]) {
