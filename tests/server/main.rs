@@ -7,11 +7,13 @@ mod as_if_alone;
 mod backup;
 #[cfg(target_os = "linux")]
 mod bad_day;
+mod change_check;
 mod cli;
 mod cli_streams;
 mod client;
 mod cluster_id;
 mod connections;
+mod delete_prefix;
 mod deploy;
 mod dev;
 #[cfg(target_os = "linux")]

@@ -1,0 +1,44 @@
+//! `GET changed` says "unchanged" only if the server knows that (protocol G3).
+
+use quorate_api::{ChangedBody, Mode, Revision};
+use serde_json::{Value, json};
+
+use crate::agent::support::{apply_all, at_server};
+use crate::nodes::Nodes;
+
+fn check(port: u16, mode: Mode, since: Option<&ChangedBody>) -> ChangedBody {
+    let since = since.map_or(String::new(), |since| format!("&since={}", since.position.as_ref().unwrap()));
+    serde_json::from_value(at_server(port, "GET", &format!("{mode}/changed?prefix=app{since}"), &Value::Null)).unwrap()
+}
+
+fn read(port: u16, mode: Mode) -> Revision {
+    let list = at_server(port, "GET", &format!("{mode}/names?limit=1"), &Value::Null);
+    Revision::parse(mode, list["revision"].as_str().unwrap()).unwrap()
+}
+
+#[test]
+fn only_a_complete_history_without_a_selected_name_confirms_a_read() {
+    let clusters = [(); 2].map(|()| Nodes::start(1, &["--memory", "192MiB"]));
+    let [port, other] = clusters.each_ref().map(|nodes| nodes.http_port(0));
+    for mode in Mode::ALL {
+        let first = check(port, mode, None);
+        assert!(first.changed && !check(port, mode, Some(&first)).changed);
+        assert!(check(other, mode, Some(&first)).changed, "{mode}: a position of another cluster");
+
+        let register = |at| json!({ "register": { "name": format!("other-{at}"), "owner": "o" } });
+        apply_all(port, mode.as_str(), 600, (0..600).map(register));
+        at_server(port, "PUT", &format!("{mode}/groups/app/members/m"), &json!({}));
+        assert!(!check(port, mode, Some(&first)).changed);
+        at_server(port, "PUT", &format!("{mode}/names/app-1"), &json!({ "owner": "o" }));
+        let second = check(port, mode, Some(&first));
+        assert!(second.changed && !check(port, mode, Some(&second)).changed);
+        assert!(second.precedes(&read(port, mode)) && !second.precedes(&read(other, mode)));
+
+        // These writes push the deletion out of the history.
+        at_server(port, "DELETE", &format!("{mode}/names/app-1"), &Value::Null);
+        let update =
+            |at| json!({ "register": { "name": "large", "owner": "o", "meta": { "x": format!("{at:016000}") } } });
+        apply_all(port, mode.as_str(), 30, (0..300).map(update));
+        assert!(check(port, mode, Some(&second)).changed);
+    }
+}
