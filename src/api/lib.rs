@@ -81,7 +81,9 @@ pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::status::{
     CODE_TABLE, Certainty, Code, CodeKind, CodeRow, REDIRECT_STATUS, format_code_table, outcome_status, refusal_code,
 };
-pub use crate::wire::usage::{CredentialUsage, PrefixUsage, RegistryUsage, RevokedLeasesBody, UsageBody};
+pub use crate::wire::usage::{
+    ConnectionUsage, CredentialUsage, PrefixUsage, RegistryUsage, RevokedLeasesBody, UsageBody,
+};
 pub use crate::wire::write::Problem;
 
 /// Writes and reads the bodies of batches.

@@ -15,6 +15,7 @@ use super::output::{print, print_json, table};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of revoked leases between two lines of progress.
 const PROGRESS_EVERY: u64 = 10_000;
+const ANONYMOUS: &str = "(anonymous)";
 
 #[derive(Args, Debug)]
 pub(super) struct UsageArgs {
@@ -59,6 +60,13 @@ fn print_usage(usage: &UsageBody) {
         is_full |= registry.used_bytes >= without_reserve(registry.limit_bytes);
         sections.extend(describe_registry(mode, registry));
     }
+
+    let clients = usage.connections.iter().map(|used| {
+        let name = used.credential.as_deref().unwrap_or(ANONYMOUS);
+        vec![name.to_owned(), used.connections.to_string(), used.streams.to_string(), size(used.bytes)]
+    });
+    sections.push("clients of the server that has responded (choose another with --endpoints):".to_owned());
+    sections.push(table(&["credential", "connections", "streams", "size"], clients));
     if is_full {
         let advice = [
             "Above 80 %, the heaviest writers are rejected. To make room:",
@@ -86,7 +94,7 @@ fn describe_registry(mode: Mode, usage: &RegistryUsage) -> Vec<String> {
         let leased = usage
             .credentials
             .iter()
-            .map(|used| row(used.credential.as_deref().unwrap_or("(anonymous)"), used.leases.to_string(), used.bytes));
+            .map(|used| row(used.credential.as_deref().unwrap_or(ANONYMOUS), used.leases.to_string(), used.bytes));
         let unleased = row("(no lease)", "-".to_owned(), usage.unleased_bytes);
         sections.push(table(&["credential", "leases", "size", "share"], leased.chain([unleased])));
     }

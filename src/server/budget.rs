@@ -14,7 +14,7 @@ pub const BUDGET_MIN: usize = 192 * MIB;
 const RESERVED: usize = 144 * MIB;
 /// The rest has so many equal parts:
 /// - two for the table of `cp`, which exists twice while a snapshot is written or received;
-/// - two for the table of `ap`, since a heal may join two full sides;
+/// - two for the table of `ap`, since a heal may join two full sides, or leave conflict records;
 /// - one for the four histories;
 /// - one for the bodies of requests and for connections, which also get what the histories leave.
 const PARTS: usize = 6;

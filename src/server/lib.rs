@@ -112,7 +112,7 @@ pub mod internals {
         pub use crate::http::{
             HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, router, serve, serve_with,
         };
-        pub use crate::service::{Backends, ConnectionUsage, Credentials, Principal, Service, WriteOptions};
+        pub use crate::service::{Backends, Credentials, Principal, Service, WriteOptions};
     }
 
     pub mod net {

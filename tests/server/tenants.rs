@@ -103,6 +103,7 @@ async fn m2_a_tenant_that_leaks_leaves_room_for_others_and_the_operator_finds_it
         let names_the_leak = |line: &str| line.contains(&format!("{mode} is full")) && line.contains("the prefix ci/");
         until("the log names the prefix", || nodes.log(0).lines().any(names_the_leak));
     }
+    assert!(root.usage()["connections"].as_array().unwrap().iter().any(|used| used["credential"] == "root"));
     assert!(shop.run("usage").unwrap_err().contains("admin"));
 }
 

@@ -9,6 +9,20 @@ pub struct UsageBody {
     /// Null while `cp` has not started on the server, for example on a full disk.
     pub cp: Option<RegistryUsage>,
     pub ap: RegistryUsage,
+    /// The clients of this server alone, ordered by credential.
+    pub connections: Vec<ConnectionUsage>,
+}
+
+/// The connections and streams that one credential holds at one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ConnectionUsage {
+    /// Null for all clients that have shown no access token.
+    pub credential: Option<String>,
+    /// The number of connections, including those that carry a stream.
+    pub connections: u64,
+    pub streams: u64,
+    pub bytes: u64,
 }
 
 /// The usage of one registry.

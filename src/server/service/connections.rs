@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_api::CredentialName;
 use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
+use quorate_api::{ConnectionUsage, CredentialName};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
@@ -50,18 +50,6 @@ impl fmt::Display for Party {
             Self::Address(None) => f.write_str("an unknown address"),
         }
     }
-}
-
-/// The connections and streams that one credential holds at one server.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConnectionUsage {
-    /// None for all clients that have shown no credential.
-    pub credential: Option<CredentialName>,
-    /// The number of connections, including those that carry a stream.
-    pub connections: usize,
-    pub streams: usize,
-    /// The estimated memory of the connections.
-    pub bytes: usize,
 }
 
 /// The open connections and streams of a server.
@@ -219,13 +207,15 @@ impl OpenConnections {
         let mut all = BTreeMap::<_, ConnectionUsage>::new();
         for (party, count, bytes) in tables.admitted.holders().chain(tables.unauthenticated.holders()) {
             let usage = all.entry(party.credential()).or_default();
-            usage.connections += count;
-            usage.bytes += bytes;
+            usage.connections += count as u64;
+            usage.bytes += bytes as u64;
         }
         for (party, count, _) in tables.streams.holders() {
-            all.entry(party.credential()).or_default().streams += count;
+            all.entry(party.credential()).or_default().streams += count as u64;
         }
-        all.into_iter().map(|(name, usage)| ConnectionUsage { credential: name.cloned(), ..usage }).collect()
+        all.into_iter()
+            .map(|(name, usage)| ConnectionUsage { credential: name.map(ToString::to_string), ..usage })
+            .collect()
     }
 
     /// Evicts connections until the rest fit. Every change of a connection ends with this call.

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep_until};
 
 pub use self::audit::{AUDIT, RefusedCallers};
 pub use self::calls::WriteOptions;
-pub use self::connections::{ConnectionTicket, ConnectionUsage, OpenConnections, StreamTicket};
+pub use self::connections::{ConnectionTicket, OpenConnections, StreamTicket};
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
 pub use self::principal::{Forbidden, Principal, Rights, Usage};
 pub use self::visibility::VisibleWatch;
@@ -80,12 +80,6 @@ impl Service {
 
     pub fn connections(&self) -> &Arc<OpenConnections> {
         &self.connections
-    }
-
-    /// Lists the connections and streams of each credential at this server, for an admin.
-    pub fn connection_usage(&self, caller: &Principal) -> Result<Vec<ConnectionUsage>, Forbidden> {
-        caller.check_admin()?;
-        Ok(self.connections.usage())
     }
 
     /// Requires one of these credentials of every caller.

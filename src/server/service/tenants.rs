@@ -29,7 +29,7 @@ impl Service {
                 Err(FailureReason::Starting) => None,
                 result => Some(result?),
             };
-            Ok(UsageBody { cp, ap: cluster.usage(Mode::Ap, deadline).await? })
+            Ok(UsageBody { cp, ap: cluster.usage(Mode::Ap, deadline).await?, connections: self.connections.usage() })
         };
         Ok(by_deadline(deadline, FailureReason::Timeout, both).await)
     }
