@@ -132,13 +132,17 @@ fn m6_silent_connections_do_not_close_the_peer_port() {
 fn m6_unread_watches_stay_within_the_budget() {
     for mode in ["cp", "ap"] {
         let nodes = small_node(&[]);
-        let watch = |query| Vec::from_iter((0..300).map(|_| open(&nodes, "", &format!("/v1/{mode}/watch{query}"))));
+        let watch = |query| open(&nodes, "", &format!("/v1/{mode}/watch{query}"));
         let before = mebibytes(nodes.pid(0), "VmHWM:");
-        let of_changes = watch("");
+        let of_changes = Vec::from_iter((0..300).map(|_| watch("")));
         assert!(of_changes.iter().all(|(status, _)| *status == 200));
         write_names(&nodes, mode, 0);
         drop(of_changes);
-        let _of_state = watch("?initial=true");
+        let of_state = Vec::from_iter((0..1_500).map(|_| watch("?initial=true")));
+        for (_, stream) in of_state.iter().filter(|(status, _)| *status == 200) {
+            // The node has now encoded the first page, or has evicted the watch.
+            let _ = stream.take(1_000).read_to_end(&mut Vec::new());
+        }
         let taken = mebibytes(nodes.pid(0), "VmHWM:") - before;
         assert!(taken < 128, "{mode}: {taken} MiB");
     }
