@@ -5,22 +5,37 @@ use std::time::Duration;
 use clap::Args;
 use quorate_api::{CredentialName, Mode, RegistryUsage, UsageBody, without_reserve, write};
 use quorate_client::{Call, Client};
+use quorate_server::number;
 
 use super::Exit;
 use super::cluster::size;
-use super::connect::{self, Servers, report};
+use super::connect::{self, Servers, UsageError, report};
 use super::output::{print, print_json, table};
 
-/// The longest timeout that a server accepts. Both commands work through many entries.
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of revoked leases between two lines of progress.
 const PROGRESS_EVERY: u64 = 10_000;
 const ANONYMOUS: &str = "(anonymous)";
 
+// Both commands work through many entries, so they have the longest timeout by default.
+#[derive(Args, Debug)]
+struct SlowRequests {
+    #[command(flatten)]
+    servers: Servers,
+    /// Give up on a request after this many milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 30_000, value_parser = number::<u64>(1..=30_000))]
+    timeout_ms: u64,
+}
+
+impl SlowRequests {
+    fn client(&self) -> Result<Client, UsageError> {
+        self.servers.client(Mode::Ap, Duration::from_millis(self.timeout_ms))
+    }
+}
+
 #[derive(Args, Debug)]
 pub(super) struct UsageArgs {
     #[command(flatten)]
-    servers: Servers,
+    servers: SlowRequests,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
@@ -35,11 +50,11 @@ pub(super) struct RevokeAllArgs {
     #[arg(long)]
     mode: Option<Mode>,
     #[command(flatten)]
-    servers: Servers,
+    servers: SlowRequests,
 }
 
 pub(super) fn show_usage(args: UsageArgs) -> anyhow::Result<Exit> {
-    connect::run(args.servers.client(Mode::Ap, TIMEOUT).map(|client| async move {
+    connect::run(args.servers.client().map(|client| async move {
         match client.call(Call::usage()).await {
             Ok(usage) if args.json => print_json(&write::bytes(1_024, &usage)),
             Ok(usage) => print_usage(&usage),
@@ -71,7 +86,8 @@ fn print_usage(usage: &UsageBody) {
         let advice = [
             "Above 80 %, the heaviest writers are rejected. To make room:",
             "  quorate lease revoke-all CREDENTIAL",
-            "  quorate unregister --prefix PREFIX --mode MODE --dry-run",
+            "  quorate unregister --prefix PREFIX --mode MODE --dry-run    (names)",
+            "  quorate leave --prefix PREFIX --mode MODE --dry-run         (members)",
         ];
         sections.push(advice.join("\n"));
     }
@@ -115,7 +131,7 @@ fn describe_registry(mode: Mode, usage: &RegistryUsage) -> Vec<String> {
 }
 
 pub(super) fn revoke_all(args: RevokeAllArgs) -> anyhow::Result<Exit> {
-    connect::run(args.servers.client(Mode::Ap, TIMEOUT).map(|client| async move {
+    connect::run(args.servers.client().map(|client| async move {
         let mut revoked = 0;
         let mut failures = Vec::new();
         // `ap` comes first, because it needs no quorum.

@@ -15,7 +15,7 @@ use super::error::Cause;
 use super::options::CallOptions;
 use super::response;
 
-/// What one server has reported to [`Client::survey`].
+/// The report of one server to [`Client::survey`].
 #[derive(Clone, Debug)]
 pub struct ServerReport {
     /// The URL of the endpoint.

@@ -1,4 +1,4 @@
-//! No client keeps others from connections and streams, or exceeds the memory (protocol M6).
+//! No client keeps others from connections and streams, or exceeds the memory (protocol M5).
 
 use std::fs;
 use std::io::{Read, Write};
@@ -72,7 +72,7 @@ fn write_names(nodes: &Nodes, mode: &str, version: usize) {
 }
 
 #[test]
-fn m6_one_credential_may_use_all_streams_or_connections_until_another_needs_its_share() {
+fn m5_one_credential_may_use_all_streams_or_connections_until_another_needs_its_share() {
     for (kind, path) in [("streams", "/v1/cp/watch"), ("connections", "/v1/cp/names")] {
         with_tenants(["greedy", "honest"], &[&format!("--max-{kind}"), "4"], |nodes, [greedy, honest]| {
             let first = [(); 5].map(|()| open(nodes, &greedy, path));
@@ -89,7 +89,7 @@ fn m6_one_credential_may_use_all_streams_or_connections_until_another_needs_its_
 }
 
 #[test]
-fn m6_the_only_credential_gets_all_requests() {
+fn m5_the_only_credential_gets_all_requests() {
     with_tenants(["only"], &["--max-in-flight", "4"], |nodes, [token]| {
         let head = format!(
             "PUT /v1/cp/names/only?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n\
@@ -104,7 +104,7 @@ fn m6_the_only_credential_gets_all_requests() {
 }
 
 #[test]
-fn m6_unfinished_requests_are_evicted_and_keep_nobody_at_their_address_out() {
+fn m5_unfinished_requests_are_evicted_and_keep_nobody_at_their_address_out() {
     with_tenants(["honest"], &[], |nodes, [token]| {
         let (_, watch) = open(nodes, &token, "/v1/cp/watch");
         let before = mebibytes(nodes.pid(0), "VmHWM:");
@@ -121,7 +121,7 @@ fn m6_unfinished_requests_are_evicted_and_keep_nobody_at_their_address_out() {
 }
 
 #[test]
-fn m6_silent_connections_do_not_close_the_peer_port() {
+fn m5_silent_connections_do_not_close_the_peer_port() {
     let nodes = small_node(&[]);
     let port = nodes.ports[0].1;
     let _held = Vec::from_iter((0..600).map(|_| send(port, "")));
@@ -129,7 +129,7 @@ fn m6_silent_connections_do_not_close_the_peer_port() {
 }
 
 #[test]
-fn m6_unread_watches_stay_within_the_budget() {
+fn m5_unread_watches_stay_within_the_budget() {
     for mode in ["cp", "ap"] {
         let nodes = small_node(&[]);
         let watch = |query| open(&nodes, "", &format!("/v1/{mode}/watch{query}"));
@@ -149,7 +149,7 @@ fn m6_unread_watches_stay_within_the_budget() {
 }
 
 #[test]
-fn m6_an_old_table_and_waiting_messages_count_for_the_stream_that_keeps_them() {
+fn m5_an_old_table_and_waiting_messages_count_for_the_stream_that_keeps_them() {
     let nodes = small_node(&[]);
     let charged = || metric(&nodes, "quorate_http_connection_bytes");
     write_names(&nodes, "cp", 0);

@@ -108,6 +108,23 @@ async fn m2_a_tenant_that_leaks_leaves_room_for_others_and_the_operator_finds_it
 }
 
 #[tokio::test]
+async fn m2_groups_are_charged_to_the_tenant_that_has_created_them() {
+    let (_nodes, _directory, [root, ci, _]) = start();
+    for mode in ["cp", "ap"] {
+        assert_eq!(ci.create_lease(mode, "l").await, 201);
+        let joins = (0..100).map(|at| json!({"join": {"group": format!("ci/{at:0400}"), "member": "m", "lease": "l"}}));
+        let response = ci.send("POST", &format!("/v1/{mode}/batch"), json!({"commands": Vec::from_iter(joins)})).await;
+        assert_eq!(response.status, 200);
+
+        let usage = &root.usage()[mode];
+        for list in ["credentials", "prefixes"] {
+            let percent = usage[list][0]["bytes"].as_u64().unwrap() * 100 / usage["used_bytes"].as_u64().unwrap();
+            assert!((97..=103).contains(&percent), "{usage}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_admin_revokes_all_leases_of_one_credential_page_by_page() {
     let (nodes, _directory, [root, ci, shop]) = start();
     for mode in ["cp", "ap"] {

@@ -137,6 +137,7 @@ impl Trial {
             drift_ppm_max: 0,
             has_resets: false,
             outages: None,
+            last_table_bytes: None,
             failover: None,
             flaws,
             ..Scenario::draw(seed)

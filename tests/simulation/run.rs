@@ -124,7 +124,9 @@ async fn conduct(
     if let Some(metas) = metas {
         metas.check_agreement().await?;
     }
-    full_registry::check(&cluster, scenario.last_table_bytes).await?;
+    if let Some(table_bytes) = scenario.last_table_bytes {
+        full_registry::check(&cluster, table_bytes).await?;
+    }
     // Before the failover, which has an election in any case.
     let coverage = cluster.coverage();
     if let Some(failover) = &scenario.failover {

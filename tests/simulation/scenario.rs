@@ -40,7 +40,7 @@ pub struct Scenario {
     /// The overlapping faults after the referee's time.
     pub outages: Option<Outages>,
     /// The share of each table at the end of the run, when a client fills it.
-    pub last_table_bytes: usize,
+    pub last_table_bytes: Option<usize>,
     /// The failure of the leader at the very end.
     pub failover: Option<Failover>,
     /// The values of `--flaw`.
@@ -81,7 +81,7 @@ impl Scenario {
             memory: pick(random, &[192 << 20, 1 << 30]),
             disk_size: pick(random, &[None, Some(64 << 20), Some(100 << 20)]),
             outages: (heals && random.random_ratio(2, 3)).then(|| Outages::draw(random)),
-            last_table_bytes: pick(random, &[512 << 10, 1 << 20]),
+            last_table_bytes: Some(pick(random, &[512 << 10, 1 << 20])),
             flaws: Vec::new(),
         };
         // Each page costs a round trip. The referee's bounds are for a state that arrives within
@@ -110,6 +110,7 @@ impl Scenario {
         add(self.outages.is_some(), &|it| it.outages = None);
         add(self.disk_size.is_some(), &|it| it.disk_size = None);
         add(self.failover.is_some(), &|it| it.failover = None);
+        add(self.last_table_bytes.is_some(), &|it| it.last_table_bytes = None);
         add(self.has_resets, &|it| it.has_resets = false);
         add(self.drift_ppm_max > 0, &|it| it.drift_ppm_max = 0);
         add(self.thresholds.is_some(), &|it| it.thresholds = None);

@@ -39,7 +39,7 @@ const COMMAND_GROWTH_MAX: usize = 2 * META_LEN_MAX;
 pub struct GossipRegistry {
     pub runtime: Arc<GossipRuntime>,
     pub budget: Budget,
-    pub(crate) admission: TableAdmission,
+    pub(super) admission: TableAdmission,
 }
 
 #[async_trait]
@@ -159,6 +159,14 @@ impl GossipRegistry {
     /// Returns the usage of the map, and its limits.
     pub(crate) fn room(&self) -> (TableUsage, TableLimits) {
         (self.runtime.view().map().usage(), TableLimits::of_memory(self.budget.table()))
+    }
+
+    /// Shows the usage to the admission, once this node has the data that it had before its start.
+    pub(crate) fn observe_usage(&self, tenants: usize) {
+        if self.runtime.view().is_serving() {
+            let (usage, limits) = self.room();
+            self.admission.observe(&usage, limits, tenants);
+        }
     }
 
     /// Does the work for some commands, unless the map has no room for them. Operations of peers

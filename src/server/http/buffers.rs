@@ -1,4 +1,4 @@
-//! The memory that a connection holds beyond that of an idle one (protocol M6).
+//! The memory that a connection holds beyond that of an idle one (protocol M5).
 //!
 //! Neither hyper nor rustls reports the size of its buffers. They grow only for long input, or
 //! while the client does not read, so a connection is charged their limits in those two cases.

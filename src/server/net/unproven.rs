@@ -1,4 +1,4 @@
-//! Connections at the peer port that have not proved yet that they come from a node (protocol M6).
+//! Connections at the peer port that have not proved yet that they come from a node (protocol M5).
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -409,7 +409,7 @@ impl Newcomer {
         }
     }
 
-    /// Checks what another node has sent, before it is stored for good (protocol T2).
+    /// Checks what another node has sent, before it is stored permanently (protocol T2).
     fn check(&self, record: ClusterRecord) -> Result<ClusterRecord, Delay> {
         let is_sound = record.has_disk(self.disk) && !record.cluster.is_empty() && !record.members.contains_key(&NO_ID);
         match is_sound && self.config.cluster_id.as_ref().is_none_or(|id| *id == record.cluster) {

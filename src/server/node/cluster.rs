@@ -381,11 +381,9 @@ impl Follower {
 pub async fn observe_usage(node: Weak<NodeView>, credentials: Option<CurrentCredentials>) {
     while let Some(view) = node.upgrade() {
         let tenants = credentials.as_ref().map_or(0, |credentials| credentials.load().writers());
-        let (usage, limits) = view.gossip.registry.room();
-        view.gossip.registry.admission.observe(&usage, limits, tenants);
+        view.gossip.registry.observe_usage(tenants);
         if let Some(cp) = view.cp.get() {
-            let (usage, limits) = cp.registry.room();
-            cp.registry.admission.observe(&usage, limits, tenants);
+            cp.registry.observe_usage(tenants);
         }
         drop(view);
         sleep(OBSERVE_PERIOD).await;

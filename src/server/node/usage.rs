@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::cp_slot::CpSlot;
 use crate::gossip::GossipNode;
+use crate::gossip::crdt::charges::GROUP_BYTES;
 use crate::gossip::crdt::map::ReplicatedMap;
 use crate::raft::table::Table;
 use crate::registry::{QueryOptions, Registry};
@@ -69,6 +70,9 @@ impl PrefixScan<'_> {
         while let Answer::Groups { groups, next } = self.read(Query::Groups { page }).await? {
             for listed in groups {
                 self.add_list(|page| Query::Members { group: listed.group.clone(), page, node: None }).await?;
+                if self.registry.mode() == Mode::Ap {
+                    self.usage_of(listed.group.as_str()).bytes += GROUP_BYTES as u64;
+                }
             }
             if next.is_none() {
                 break;
@@ -100,10 +104,20 @@ impl PrefixScan<'_> {
     }
 
     fn add(&mut self, Entry { holder, meta, lease, .. }: &Entry) {
-        let key = match holder {
-            Holder::Owner(name, _) => name.as_str(),
-            Holder::Member(group, _) => group.as_str(),
+        let bytes = match self.registry.mode() {
+            Mode::Cp => Table::entry_bytes(holder, meta, lease.as_ref()),
+            Mode::Ap => ReplicatedMap::entry_bytes(holder, meta, lease.as_ref()),
         };
+        let (used, names, members) = match holder {
+            Holder::Owner(name, _) => (self.usage_of(name.as_str()), 1, 0),
+            Holder::Member(group, _) => (self.usage_of(group.as_str()), 0, 1),
+        };
+        used.names += names;
+        used.members += members;
+        used.bytes += bytes as u64;
+    }
+
+    fn usage_of(&mut self, key: &str) -> &mut PrefixUsage {
         let prefix = key.find('/').map_or("", |at| &key[..=at]);
         // Keys come in order, so the prefixes that are dropped here have been counted to their end.
         if self.prefixes.len() >= PREFIXES_MAX && !self.prefixes.contains_key(prefix) {
@@ -112,15 +126,7 @@ impl PrefixScan<'_> {
         }
 
         let new = || PrefixUsage { prefix: prefix.to_owned(), ..PrefixUsage::default() };
-        let used = self.prefixes.entry(prefix.to_owned()).or_insert_with(new);
-        match holder {
-            Holder::Owner(..) => used.names += 1,
-            Holder::Member(..) => used.members += 1,
-        }
-        used.bytes += match self.registry.mode() {
-            Mode::Cp => Table::entry_bytes(holder, meta, lease.as_ref()),
-            Mode::Ap => ReplicatedMap::entry_bytes(holder, meta, lease.as_ref()),
-        } as u64;
+        self.prefixes.entry(prefix.to_owned()).or_insert_with(new)
     }
 
     fn take_largest(&mut self, count: usize) -> Vec<PrefixUsage> {

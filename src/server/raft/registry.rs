@@ -67,7 +67,7 @@ pub struct RaftRegistry {
     /// Commands to propose while this node leads.
     pub(super) proposals: Proposals,
     pub(super) backlog: Backlog,
-    pub(crate) admission: TableAdmission,
+    pub(super) admission: TableAdmission,
     /// Renews leases while this node leads.
     pub(super) renewer: Arc<LeaseRenewer>,
     pub(super) keep_alives: KeepAliveBatcher,
@@ -146,6 +146,14 @@ impl RaftRegistry {
         let leads = self.leadership.leader() == KnownLeader::ThisNode;
         let disk = if leads { self.disk_room() } else { self.disk.state().room };
         (self.view.now().table.usage(), disk.restrict(TableLimits::of_memory(self.budget.table())))
+    }
+
+    /// Shows the usage to the admission, once this node has the data that it had before its start.
+    pub(crate) fn observe_usage(&self, tenants: usize) {
+        if self.is_recovered(&self.view.now()) && self.leadership.staleness().is_some() {
+            let (usage, limits) = self.room();
+            self.admission.observe(&usage, limits, tenants);
+        }
     }
 
     /// Rejects a step for which the memory, or the disks of a quorum, have no room. Only the leader

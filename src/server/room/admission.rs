@@ -58,8 +58,9 @@ pub struct TableAdmission(Arc<Mutex<AdmissionState>>);
 
 #[derive(Default)]
 struct AdmissionState {
-    /// The fewest bytes that each account was seen with since the reserve was last free. A node
-    /// that has never seen the reserve free assumes zero, which protects the small accounts.
+    /// The fewest bytes that each account was seen with since the reserve was last free, or since
+    /// the start. A node that starts with a full table cannot tell who has leaked, so it blames
+    /// nobody. Empty only before the first observation.
     baseline: BTreeMap<TableAccount, usize>,
     /// True if at most one credential can create leases, so that it competes with nobody.
     has_one_tenant: bool,
@@ -76,11 +77,11 @@ pub struct Reservation {
 
 impl TableAdmission {
     /// Notes the present usage, and the number of credentials that may write. To be called a few
-    /// times a second, also at a node that admits nothing at present.
+    /// times a second, also at a follower, but not before the node has caught up after its start.
     pub fn observe(&self, usage: &TableUsage, limits: TableLimits, tenants: usize) {
         let mut state = self.state();
         state.has_one_tenant = tenants <= 1;
-        if limits.free(usage, 0, 0) >= Some(limits.reserve()) {
+        if state.baseline.is_empty() || limits.free(usage, 0, 0) >= Some(limits.reserve()) {
             let leased = usage.leases.iter().map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
             state.baseline = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
         }
@@ -219,11 +220,12 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_gives_a_tenant_that_leaks_nothing_more() {
+    fn a_large_tenant_can_still_grow_after_a_restart() {
         let mut table = Sizes::default();
-        table.leak("a", 2);
+        table.add("large", 300);
+        table.leak("leak", 2);
         table.admission = TableAdmission::default();
-        assert_eq!(["a", "b"].map(|name| table.leak(name, 2)), [0, 50]);
+        assert_eq!(["leak", "large"].map(|name| table.leak(name, 2)), [50, 25]);
     }
 
     #[test]
@@ -239,6 +241,7 @@ mod tests {
     fn leases_fit_after_a_heal_and_beside_garbage_but_never_above_the_ceiling() {
         for (leaked, left) in [(UNLEASED, 100), ("a", 10)] {
             let mut table = Sizes::default();
+            table.admission.observe(&table.usage, LIMITS, 2);
             table.add(leaked, 1_600);
             assert_eq!([leaked, "b"].map(|name| table.leak(name, 2)), [0, left]);
         }

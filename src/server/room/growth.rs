@@ -13,7 +13,7 @@ pub trait SizedTable {
     /// Returns the size of a lease without its entries. The id is none if the table will choose it.
     fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize;
 
-    /// Returns the size of the group that a new entry would create, or zero.
+    /// Returns the size of the group that a new entry would create, unless its own size has that.
     fn new_group_bytes(&self, holder: &Holder) -> usize;
 
     /// Returns the present entry whose room a write with this holder and meta would take over.

@@ -58,7 +58,7 @@ pub struct TableUsage {
 }
 
 impl TableUsage {
-    /// Returns the bytes that belong to no lease: entries without one, and the index of groups.
+    /// Returns the bytes of the entries without a lease.
     pub fn unleased(&self) -> usize {
         self.bytes.saturating_sub(self.garbage + self.leases.bytes)
     }

@@ -1,5 +1,5 @@
 //! The connections and streams of all clients, and who gives way when there is no room
-//! (protocol M6).
+//! (protocol M5).
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_api::{CredentialName, LeaseId};
 
 use super::lease_timers::LeaseState;
-use super::operation::CurrentGrant;
+use super::operation::{CurrentGrant, Grant};
 use crate::room::{LeaseLedger, LeaseUsage};
 
 /// The approximate memory of a grant beside its texts.
@@ -25,7 +25,7 @@ pub fn grant_bytes(text_len: usize) -> usize {
     GRANT_BYTES + text_len * 5 / 4
 }
 
-/// The memory of all grants and leases. Each byte is in exactly one of the three public fields.
+/// The memory of all grants, groups and leases. Each byte is in exactly one of the public fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapCharges {
     pub unleased: usize,
@@ -69,9 +69,27 @@ impl MapCharges {
         let shorter_meta = held.change.as_ref().map_or(0, |later| later.meta.size().min(held.grant.meta.size()));
         let charged = grant_bytes(held.weight() - shorter_meta);
         change(&mut self.garbage, grant_bytes(held.weight()) - charged);
-        match &held.grant.lease {
-            None => change(&mut self.unleased, charged),
-            Some(lease) => self.change_lease(lease, |charge| change(&mut charge.grant_bytes, charged)),
+        self.change_bytes(held.grant.lease.as_ref(), |sum| change(sum, charged));
+    }
+
+    /// Moves the charge for a group from the grant that has paid for it to another one. A group
+    /// without a payer does not exist.
+    pub fn move_group(&mut self, from: Option<&Grant>, to: Option<&Grant>) {
+        if from.map(|payer| &payer.lease) == to.map(|payer| &payer.lease) {
+            return;
+        }
+        if let Some(payer) = from {
+            self.change_bytes(payer.lease.as_ref(), |sum| *sum -= GROUP_BYTES);
+        }
+        if let Some(payer) = to {
+            self.change_bytes(payer.lease.as_ref(), |sum| *sum += GROUP_BYTES);
+        }
+    }
+
+    fn change_bytes(&mut self, lease: Option<&LeaseId>, change: impl FnOnce(&mut usize)) {
+        match lease {
+            None => change(&mut self.unleased),
+            Some(lease) => self.change_lease(lease, |charge| change(&mut charge.grant_bytes)),
         }
     }
 

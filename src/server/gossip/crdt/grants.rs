@@ -33,6 +33,13 @@ pub struct GroupMembers {
     pub shown: u64,
 }
 
+impl GroupMembers {
+    /// Returns the grant whose lease is charged for the group itself.
+    pub(super) fn payer(&self) -> Option<&Arc<Grant>> {
+        self.slots.values().find_map(|slot| slot.held.first()).map(|held| &held.grant)
+    }
+}
+
 /// The grants that are bound to one lease.
 #[derive(Clone, Debug, Default)]
 struct BoundGrants {
@@ -270,6 +277,7 @@ impl GrantTable {
     /// Changes the slot of a key, and with it the totals, the digests and the contested names. No
     /// entry changes anywhere else, so the change log misses nothing (protocol A10).
     fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot, &mut MapCharges)) {
+        let former_payer = self.group_payer(holder);
         let slot = match holder {
             Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
             Holder::Member(group, member) => {
@@ -292,12 +300,19 @@ impl GrantTable {
             }
         }
         self.count(holder, before, after, is_contested);
+        let payer = self.group_payer(holder);
+        self.charges.move_group(former_payer.as_deref(), payer.as_deref());
         match holder {
             _ if !is_empty => {}
             Holder::Owner(name, _) => drop(self.names.remove(name)),
             Holder::Member(group, _) if self.groups[group].slots.len() == 1 => drop(self.groups.remove(group)),
             Holder::Member(group, member) => drop(self.groups.get_mut(group).map(|all| all.slots.remove(member))),
         }
+    }
+
+    fn group_payer(&self, holder: &Holder) -> Option<Arc<Grant>> {
+        let Holder::Member(group, _) = holder else { return None };
+        self.groups.get(group)?.payer().cloned()
     }
 
     /// Notes a change of a key, by the fingerprints of what the key showed before and after.

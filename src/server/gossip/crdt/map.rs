@@ -81,6 +81,9 @@ impl ReplicatedMap {
 
         let mut charges = MapCharges::default();
         self.grants.slots().flat_map(|slot| slot.all()).for_each(|held| charges.add_grant(held));
+        for members in self.grants.groups().values() {
+            charges.move_group(None, members.payer().map(Arc::as_ref));
+        }
         for lease in leases.keys() {
             charges.set_lease(lease, self.timers.state(lease), self.timers.credential(lease));
         }
@@ -90,7 +93,7 @@ impl ReplicatedMap {
     /// Returns about how much memory the map takes, in bytes. Conflict records are not included,
     /// because they have their own share of the budget.
     pub fn bytes(&self) -> usize {
-        self.grants.charges.total() + self.grants.groups().len() * GROUP_BYTES
+        self.grants.charges.total()
     }
 
     pub(crate) fn usage(&self) -> TableUsage {

@@ -111,12 +111,15 @@ impl Table {
 
 impl SizedTable for Table {
     fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
-        let key_len = match holder {
-            Holder::Owner(name, _) => name.as_str().len(),
-            Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
+        // Each member is charged for the row of its group, because it may be the only member.
+        let (key_len, group_row) = match holder {
+            Holder::Owner(name, _) => (name.as_str().len(), 0),
+            Holder::Member(group, member) => {
+                (group.as_str().len() + member.as_str().len(), GROUP_ROW_BYTES + group.as_str().len())
+            }
         };
         let binding = lease.map_or(0, |_| BINDING_ROW_BYTES + key_len);
-        with_overhead(ENTRY_ROW_BYTES + text_len(holder, meta, lease) + binding)
+        with_overhead(ENTRY_ROW_BYTES + text_len(holder, meta, lease) + binding + group_row)
     }
 
     fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
@@ -124,13 +127,8 @@ impl SizedTable for Table {
         with_overhead(LEASE_ROW_BYTES + 2 * id_len + credential.map_or(0, |name| name.as_str().len()))
     }
 
-    fn new_group_bytes(&self, holder: &Holder) -> usize {
-        match holder {
-            Holder::Member(group, _) if !self.groups.contains(group) => {
-                with_overhead(GROUP_ROW_BYTES + group.as_str().len())
-            }
-            Holder::Member(..) | Holder::Owner(..) => 0,
-        }
+    fn new_group_bytes(&self, _: &Holder) -> usize {
+        0
     }
 
     fn replaced_entry(&self, holder: &Holder, _: &Meta) -> Option<Entry> {

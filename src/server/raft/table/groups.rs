@@ -24,10 +24,6 @@ impl Groups {
         self.members.bytes() + self.sizes.bytes()
     }
 
-    pub fn contains(&self, group: &Group) -> bool {
-        self.sizes.contains_key(group)
-    }
-
     /// Returns the groups from the beginning of a page on, with the number of their members.
     pub fn sizes(&self, page: &Page) -> impl Iterator<Item = (Group, u64)> {
         self.sizes.page(&[], page)
