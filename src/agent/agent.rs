@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::budget::AgentBudget;
-use crate::catalog::{self, Catalog};
+use crate::catalog::{self, Catalog, Catalogs, Followed};
 use crate::config::Config;
 use crate::consul::{self, ConsulApi};
 use crate::dns::{DnsSockets, Zone};
@@ -64,16 +64,35 @@ impl Agent {
     /// # Panics
     /// If a part of the agent has a bug. Going on would give answers from a copy that nobody keeps.
     pub async fn run(self) {
-        let (catalog, metrics) = (Arc::new(Catalog::new()), Arc::new(Metrics::new()));
         let mut parts = JoinSet::new();
-        parts.spawn(catalog::follow(self.client.clone(), self.config.prefixes.clone(), catalog.clone()));
+        let metrics = Arc::new(Metrics::new());
+        let catalogs = self.start_copies(&mut parts);
         if let Some(sockets) = self.dns {
-            let zone = Zone::new(&self.config, catalog.clone(), metrics.clone());
+            let zone = Zone::new(&self.config, catalogs.clone(), metrics.clone());
             parts.spawn(sockets.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
         if let Some(listener) = self.consul {
-            parts.spawn(consul::serve(listener, ConsulApi::new(self.client, self.config, catalog, metrics)));
+            parts.spawn(consul::serve(listener, ConsulApi::new(self.client, self.config, catalogs, metrics)));
         }
         parts.join_all().await;
+    }
+
+    fn service_client(&self) -> Client {
+        self.client.in_mode(self.config.service_mode.unwrap_or(self.client.mode()))
+    }
+
+    /// Starts one watch for each mode that the agent uses.
+    fn start_copies(&self, parts: &mut JoinSet<()>) -> Catalogs {
+        let mut start = |client, followed| {
+            let catalog = Arc::new(Catalog::new());
+            parts.spawn(catalog::follow(client, followed, self.config.prefixes.clone(), catalog.clone()));
+            catalog
+        };
+        if self.service_client().mode() == self.client.mode() {
+            let catalog = start(self.client.clone(), Followed::Everything);
+            return Catalogs { services: catalog.clone(), names: catalog };
+        }
+        let services = start(self.service_client(), Followed::Groups);
+        Catalogs { services, names: start(self.client.clone(), Followed::Names) }
     }
 }

@@ -2,7 +2,12 @@
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::str::FromStr;
+
+use quorate_api::Mode;
+
+use crate::catalog::Host;
 
 /// The settings of an [`Agent`](crate::Agent). The defaults are Consul's ports, on loopback.
 #[derive(Clone, Debug)]
@@ -16,6 +21,14 @@ pub struct Config {
     pub datacenter: DnsName,
     /// The name that the agent gives for its own machine.
     pub node_name: String,
+    /// The address of this machine, for services that register without one.
+    pub advertise: Option<Host>,
+    /// The mode of services. Names, keys and sessions always use the mode of the agent's client,
+    /// which is also the default for services.
+    pub service_mode: Option<Mode>,
+    /// The file that keeps registrations across restarts. The default is named after the Consul
+    /// port, in `$XDG_STATE_HOME/quorate`, and is created by the first registration.
+    pub registrations: Option<PathBuf>,
     /// Only groups and names that begin with one of these are copied. Empty: all are.
     pub prefixes: Vec<String>,
     /// Further host names of the Consul port, as `quorate_api::host::is_allowed` takes them.
@@ -40,6 +53,9 @@ impl Default for Config {
             domain: DnsName("quorate".to_owned()),
             datacenter: DnsName("dc1".to_owned()),
             node_name: "localhost".to_owned(),
+            advertise: None,
+            service_mode: None,
+            registrations: None,
             prefixes: Vec::new(),
             allowed_hosts: Vec::new(),
             has_certificate: false,

@@ -30,9 +30,12 @@ mod catalog;
 mod config;
 mod consul;
 mod dns;
+mod health;
 mod index;
 mod listener;
 mod metrics;
 
 pub use crate::agent::{Agent, BindError};
+pub use crate::catalog::Host;
 pub use crate::config::{Config, DnsName};
+pub use crate::health::{HealthStatus, HealthTracker, Thresholds};

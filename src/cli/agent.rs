@@ -3,12 +3,13 @@
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use bytesize::ByteSize;
 use clap::Args;
-use quorate_agent::{Agent, BindError, Config, DnsName};
+use quorate_agent::{Agent, BindError, Config, DnsName, Host};
 use quorate_api::Mode;
 use quorate_client::Client;
 use quorate_server::{LogFormat, STDOUT, cgroup_limit, host_pattern, number};
@@ -26,6 +27,20 @@ pub(super) struct AgentArgs {
     /// partition)
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     mode: Mode,
+    /// The registry for services alone. With ap, discovery works on both sides of a partition,
+    /// while keys and locks stay in --mode [default: the same as --mode]
+    #[arg(long, env = "QUORATE_SERVICE_MODE", value_name = "MODE")]
+    service_mode: Option<Mode>,
+    /// The IP address or host name of this machine, for services that register without an address
+    #[arg(long, env = "QUORATE_AGENT_ADVERTISE", value_name = "HOST")]
+    advertise: Option<Host>,
+    /// The name of this machine in the catalog, which has to be unique [default: its host name]
+    #[arg(long, env = "QUORATE_NODE_NAME", value_name = "NAME")]
+    node_name: Option<DnsName>,
+    /// The private file that keeps registrations across restarts [default:
+    /// ~/.local/state/quorate/agent-IP-PORT.json]
+    #[arg(long, env = "QUORATE_REGISTRATIONS", value_name = "FILE")]
+    registrations: Option<PathBuf>,
     #[command(flatten)]
     servers: Servers,
     /// The address for DNS (UDP and TCP), or off
@@ -94,12 +109,16 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
             Config::MEMORY_MIN >> 20
         );
     }
+    let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let config = Config {
         dns: args.dns.0,
         consul: args.consul.0,
         domain: args.domain,
         datacenter: args.datacenter,
-        node_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        node_name: args.node_name.map_or(host_name, |name| name.to_string()),
+        advertise: args.advertise,
+        service_mode: args.service_mode,
+        registrations: args.registrations,
         prefixes: args.prefix,
         allowed_hosts: args.allow_host,
         has_certificate: args.servers.has_certificate(),

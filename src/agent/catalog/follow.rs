@@ -15,9 +15,17 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// The time that services get to join a `cp` cluster that has replaced the last one.
 const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Follows the registry for ever. Without prefixes it follows all keys.
-pub(crate) async fn follow(client: Client, prefixes: Vec<String>, catalog: Arc<Catalog>) {
-    let mut follower = Follower { client, prefixes, catalog, cluster: None, keep_until: None, doubt: None };
+/// The kinds of entries that a copy has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Followed {
+    Everything,
+    Groups,
+    Names,
+}
+
+/// Follows the registry forever. Without prefixes it follows all keys.
+pub(crate) async fn follow(client: Client, followed: Followed, prefixes: Vec<String>, catalog: Arc<Catalog>) {
+    let mut follower = Follower { client, followed, prefixes, catalog, cluster: None, keep_until: None, doubt: None };
     loop {
         if let Err(why) = follower.follow_one_watch().await {
             follower.doubt(why);
@@ -33,6 +41,7 @@ pub(crate) async fn follow(client: Client, prefixes: Vec<String>, catalog: Arc<C
 /// current.
 struct Follower {
     client: Client,
+    followed: Followed,
     prefixes: Vec<String>,
     catalog: Arc<Catalog>,
     /// `cp`: the cluster that the copy is of.
@@ -48,7 +57,11 @@ impl Follower {
     /// ended.
     async fn follow_one_watch(&mut self) -> Result<(), String> {
         let scope = self.scope().await?;
-        let (name_prefixes, group_prefixes) = (self.prefixes.clone(), self.prefixes.clone());
+        let (name_prefixes, group_prefixes) = match self.followed {
+            Followed::Everything => (self.prefixes.clone(), self.prefixes.clone()),
+            Followed::Groups => (Vec::new(), scope.watched.clone()),
+            Followed::Names => (scope.watched.clone(), Vec::new()),
+        };
         let filter = Filter { name_prefixes, group_prefixes, ..Filter::default() };
         // The metas of names are the values of keys, which are never served from the copy.
         let mut watch = self.client.watch(filter).with_state().without_name_metas();
@@ -97,7 +110,7 @@ impl Follower {
                 state.confirm(&scope);
             });
             if self.doubt.take().is_some() {
-                tracing::info!("the copy is current");
+                tracing::info!("the copy is current ({})", self.client.mode());
             }
         }
     }
@@ -158,7 +171,7 @@ impl Follower {
     fn doubt(&mut self, why: String) {
         if self.doubt.as_ref() != Some(&why) {
             // The reason is part of the text, since a text that repeats is held back for a minute.
-            tracing::warn!("the copy is not current, and keeps what it has: {why}");
+            tracing::warn!("the copy is not current, and keeps what it has: {why} ({})", self.client.mode());
             self.catalog.change(|state| state.doubt(why.clone()));
             self.doubt = Some(why);
         }

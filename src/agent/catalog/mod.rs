@@ -1,25 +1,36 @@
 //! The agent's copy of the registry (protocol G1). DNS and Consul's catalog are answered from it.
 //!
-//! - [`instance`]: a member as an instance of a service
+//! - [`instance`], [`details`]: a member as an instance of a service
 //! - [`state`]: the copy, and when it may say that something is absent
 //! - [`mod@follow`]: the watch that keeps the copy
 //! - this file: the copy as many tasks share it
 
+mod details;
 mod follow;
 mod instance;
 mod state;
 
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use quorate_api::Name;
 use tokio::sync::{broadcast, watch};
 
-pub(crate) use self::follow::follow;
-pub(crate) use self::instance::{Host, Instance};
+pub(crate) use self::details::{CheckSummary, InstanceDetails, TaggedAddress, Weights};
+pub(crate) use self::follow::{Followed, follow};
+pub use self::instance::Host;
+pub(crate) use self::instance::Instance;
 pub(crate) use self::state::{CatalogState, Uncertain};
 
 /// A reader that falls behind by more changes of names than this reads its key again.
 const NAME_CHANGES_MAX: usize = 1_024;
+
+/// The copies that have the groups and the names. They are the same copy unless services use
+/// another mode than names and keys.
+#[derive(Clone, Debug)]
+pub(crate) struct Catalogs {
+    pub services: Arc<Catalog>,
+    pub names: Arc<Catalog>,
+}
 
 /// The copy, with the means to wait for its changes.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use quorate_client::{AccessToken, Call, CallError, Cause, Client};
 use super::limits::{FairQueue, SharedLimits};
 use super::response::ApiError;
 use crate::budget::AgentBudget;
-use crate::catalog::Catalog;
+use crate::catalog::Catalogs;
 use crate::config::Config;
 use crate::metrics::Metrics;
 
@@ -23,7 +23,7 @@ const REMEMBERED_READS_MAX: usize = 16_384;
 pub(crate) struct ConsulApi {
     pub(super) client: Client,
     pub(super) config: Config,
-    pub(super) catalog: Arc<Catalog>,
+    pub(super) catalogs: Catalogs,
     pub(super) metrics: Arc<Metrics>,
     pub(super) budget: AgentBudget,
     pub(super) limits: SharedLimits,
@@ -54,12 +54,12 @@ pub(super) struct Registry<'a> {
 }
 
 impl ConsulApi {
-    pub fn new(client: Client, config: Config, catalog: Arc<Catalog>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(client: Client, config: Config, catalogs: Catalogs, metrics: Arc<Metrics>) -> Self {
         let budget = AgentBudget::of(&config);
         Self {
             client,
             config,
-            catalog,
+            catalogs,
             metrics,
             budget,
             limits: SharedLimits::new(&budget),

@@ -76,7 +76,7 @@ pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> 
         None if request.is_for_prefix() => read.once(read.check(None).await?).await?,
         None => read.once(None).await?,
     };
-    Ok(with_index(found.response, found.index, !is_stale || api.catalog.read().is_current()))
+    Ok(with_index(found.response, found.index, !is_stale || api.catalogs.names.read().is_current()))
 }
 
 pub(super) fn parse_name(key: &str) -> Result<Name, ApiError> {
@@ -102,7 +102,7 @@ impl KeyRead<'_> {
     /// `consul lock` learns that it may have lost its lock only from the failure of this read. So
     /// only a server's response lets it go on, and not a watch that is silent.
     async fn confirm_until(&self, index: u64, mut is_over: watch::Receiver<bool>) -> Result<Found, ApiError> {
-        let mut changes = self.api.catalog.name_changes();
+        let mut changes = self.api.catalogs.names.name_changes();
         let last_read = self.api.last_read(self.id()).filter(|last| last.index == index);
         let mut baseline = last_read.and_then(|last| last.check).map(|check| Baseline { check, lock: None });
         let mut confirmed = Instant::now();

@@ -89,12 +89,12 @@ fn advice(path: &[&str], mode: Mode) -> String {
 
 fn ready(api: &ConsulApi) -> Result<HttpResponse, ApiError> {
     // A copy that is out of date still serves, so it is no reason to take the agent away.
-    api.catalog.read().check_complete().map_err(|why| ApiError::new(503, why.to_string()))?;
+    api.catalogs.services.read().check_complete().map_err(|why| ApiError::new(503, why.to_string()))?;
     Ok(plain(200, "text/plain", "ok\n"))
 }
 
 fn metrics(api: &ConsulApi, admission: &Admission) -> HttpResponse {
-    let (metrics, state) = (&api.metrics, api.catalog.read());
+    let (metrics, state) = (&api.metrics, api.catalogs.services.read());
     let (services, instances) = state.counts();
     metrics.services.set(services as i64);
     metrics.instances.set(instances as i64);

@@ -33,9 +33,9 @@ pub(super) async fn list(
     listing.check(request)?;
     if let Some(blocking) = request.blocking()? {
         // Subscribed before the first look, so that no change is missed.
-        let mut changes = api.catalog.service_changes();
+        let mut changes = api.catalogs.services.service_changes();
         let changed = async {
-            while listing.index(&api.catalog.read()) == blocking.index {
+            while listing.index(&api.catalogs.services.read()) == blocking.index {
                 let _ = changes.changed().await;
             }
         };
@@ -48,7 +48,7 @@ pub(super) async fn list(
 
     let tags = request.all("tag").filter(|tag| !tag.is_empty()).collect::<Vec<_>>();
     let respond = |len_max| -> Result<Result<HttpResponse, TooLong>, Uncertain> {
-        let state = api.catalog.read();
+        let state = api.catalogs.services.read();
         let writer = JsonWriter::new(len_max, request.has("pretty"));
         let body = listing.body(&state, &tags, api.config.datacenter.as_str(), writer)?;
         Ok(body.map(|body| with_index(typed(200, "application/json", body), listing.index(&state), state.is_current())))

@@ -11,7 +11,7 @@ use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, B
 use rand::seq::SliceRandom;
 
 use super::question::{Question, address_label};
-use crate::catalog::{Catalog, Host, Uncertain};
+use crate::catalog::{Catalogs, Host, Uncertain};
 use crate::config::Config;
 use crate::metrics::Metrics;
 
@@ -36,18 +36,18 @@ pub(crate) struct Zone {
     datacenter: String,
     /// `addr.DATACENTER.DOMAIN`.
     addresses: Name,
-    catalog: Arc<Catalog>,
+    catalogs: Catalogs,
     metrics: Arc<Metrics>,
 }
 
 impl Zone {
-    pub fn new(config: &Config, catalog: Arc<Catalog>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(config: &Config, catalogs: Catalogs, metrics: Arc<Metrics>) -> Self {
         let name = |text: String| host_name(&text).expect("the labels and lengths of a DnsName are valid");
         Self {
             domain: name(config.domain.to_string()),
             datacenter: config.datacenter.to_string(),
             addresses: name(format!("addr.{}.{}", config.datacenter, config.domain)),
-            catalog,
+            catalogs,
             metrics,
         }
     }
@@ -108,7 +108,7 @@ impl Zone {
     fn look_up(&self, query: &Query, response: &mut Message) -> Result<ResponseCode, Uncertain> {
         let labels = query.name.iter().take(query.name.iter().len() - self.domain.iter().len());
         let name = labels.map(String::from_utf8_lossy).collect::<Vec<_>>().join(".").to_ascii_lowercase();
-        let state = self.catalog.read();
+        let state = self.catalogs.services.read();
         let asked_host;
         let targets = match Question::parse(&name, &self.datacenter) {
             Question::Service { service, tag } => {

@@ -1,0 +1,70 @@
+//! The parts of a registration that only Consul's API shows.
+//!
+//! Agents of different releases exchange these types as JSON in a member's meta. A new field
+//! therefore needs a default, and unknown fields are ignored.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::instance::Host;
+use crate::health::HealthStatus;
+
+/// The facts that an agent publishes about a registered instance, beside its tags and its meta.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InstanceDetails {
+    pub id: String,
+    pub node: String,
+    pub node_address: Option<Host>,
+    /// False if the service has the address of its node. RabbitMQ then uses the node's name.
+    pub has_address: bool,
+    pub weights: Weights,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tagged_addresses: BTreeMap<String, TaggedAddress>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub enable_tag_override: bool,
+    /// The service meta with the key `tags`, whose place in the member's meta is taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub meta_tags: Option<String>,
+    pub checks: Vec<CheckSummary>,
+}
+
+impl InstanceDetails {
+    /// The key in a member's meta. Consul reserves this prefix, so no service meta can have it.
+    pub const KEY: &str = "consul-registration";
+}
+
+/// The weights of an instance while all its checks pass, and while one has a warning.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Weights {
+    pub passing: u16,
+    pub warning: u16,
+}
+
+impl Default for Weights {
+    fn default() -> Self {
+        Self { passing: 1, warning: 1 }
+    }
+}
+
+/// A further address of an instance, which the agent stores without interpreting it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TaggedAddress {
+    pub address: String,
+    pub port: u16,
+}
+
+/// A check without its output, which would cost a write to the registry whenever it changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CheckSummary {
+    pub id: String,
+    pub name: String,
+    /// Consul's name for the type of the check, such as `ttl`.
+    pub kind: String,
+    pub status: HealthStatus,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub notes: String,
+    /// True for a check of the whole machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_node: bool,
+}
