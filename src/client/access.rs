@@ -42,6 +42,11 @@ impl AccessToken {
         value.set_sensitive(true);
         Ok(Self(Some(value)))
     }
+
+    /// Returns the secret text of the access token, for a program that has to store it.
+    pub fn expose(&self) -> Option<&str> {
+        self.0.as_ref()?.to_str().ok()?.strip_prefix("Bearer ")
+    }
 }
 
 /// Why a credential, cluster id or certificate cannot be used.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, HOST};
+use hyper::http::response::Parts;
 use hyper::{Method, Request};
 use quorate_api::{ClusterStatus, FailureReason, NodeId, header};
 use serde::Serialize;
@@ -57,6 +58,11 @@ impl Caller {
     /// certificate stay the same.
     pub(super) fn at_address(&self, address: SocketAddr) -> Self {
         Self { endpoint: Endpoint { address: Some(address), ..self.endpoint.clone() }, idle: Mutex::default() }
+    }
+
+    /// Returns a client of the same server that sends another access token.
+    pub(super) fn with_token(&self, token: &AccessToken) -> Self {
+        Self { endpoint: Endpoint { credential: token.clone(), ..self.endpoint.clone() }, idle: Mutex::default() }
     }
 
     /// Sends a call once, and says what is known of it. Only a change of the members may go on to
@@ -128,12 +134,19 @@ impl Caller {
 
     /// Gets a path as it is, over a new connection. Returns the status, and reads no body.
     pub async fn status(&self, path: &str, timeout: Duration) -> Result<u16, Cause> {
-        let deadline = Instant::now() + timeout;
         let request = self
             .http(PreparedRequest::get(path.to_owned()), &self.endpoint.credential)
             .map_err(Cause::from_command_error)?;
-        let status = async { self.connect(deadline).await?.status(request).await };
-        timeout_at(deadline, status).await.unwrap_or(Err(Cause::TimedOut))
+        Ok(self.head_of(request, timeout).await?.status.as_u16())
+    }
+
+    /// Sends any request over a new connection, and adds only a missing `Host` header. Returns the
+    /// head of the response, and reads no body.
+    pub async fn head_of(&self, mut request: Request<Full<Bytes>>, timeout: Duration) -> Result<Parts, Cause> {
+        let deadline = Instant::now() + timeout;
+        request.headers_mut().entry(HOST).or_insert_with(|| self.endpoint.authority.clone());
+        let head = async { self.connect(deadline).await?.head_of(request).await };
+        timeout_at(deadline, head).await.unwrap_or(Err(Cause::TimedOut))
     }
 
     /// Posts JSON to a server of another API. Returns the status and the body.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_api::{Action, Answer, Consistency, Mode, Outcome, Query, Reply, Revision};
 use tokio::time::Instant;
 
-use super::access::{Access, AccessError, TlsIdentity, UrlError};
+use super::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
 use super::call::{Call, Resend};
 use super::caller::Caller;
 use super::error::{CallError, CommandError, Error};
@@ -172,6 +172,12 @@ impl Client {
     /// Returns a client of the same servers' registry of that mode.
     pub fn in_mode(&self, mode: Mode) -> Self {
         Self { mode, ..self.clone() }
+    }
+
+    /// Returns a client that sends another access token, over connections of its own. For a single
+    /// request, [`Call::with_token`] is cheaper.
+    pub fn with_token(&self, token: &AccessToken) -> Self {
+        Self { servers: Arc::new(self.servers.with_token(token)), ..self.clone() }
     }
 
     /// Sets how long a call may take, with all its attempts.

@@ -112,11 +112,11 @@ impl Connection {
         result
     }
 
-    /// Sends one request, and closes the connection as soon as the status is known.
-    pub async fn status(mut self, request: Request<Full<Bytes>>) -> Result<u16, Cause> {
+    /// Sends one request, and closes the connection as soon as the response's head has arrived.
+    pub async fn head_of(mut self, request: Request<Full<Bytes>>) -> Result<hyper::http::response::Parts, Cause> {
         let sending = self.sender.try_send_request(request);
         let head = async { sending.await.map_err(|error| cause(error.error())) };
-        Ok(drive(&mut self.driver, &mut false, head, |cause| cause).await?.status().as_u16())
+        Ok(drive(&mut self.driver, &mut false, head, |cause| cause).await?.into_parts().0)
     }
 
     /// Sends one request whose response may be a stream.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_api::{CodeKind, FailureReason};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::access::AccessToken;
 use super::call::Resend;
 use super::caller::Caller;
 use super::error::{Cause, Causes, CommandError, Error};
@@ -67,6 +68,12 @@ impl Servers {
             without_majority: Mutex::default(),
             events,
         }
+    }
+
+    /// Returns the same servers for another access token, beginning with the one that is in use.
+    pub fn with_token(&self, token: &AccessToken) -> Self {
+        let callers = self.endpoints().map(|caller| caller.with_token(token)).collect();
+        Self { last_good: Mutex::new(self.last_good()), ..Self::new(callers, self.events.clone()) }
     }
 
     pub fn world(&self) -> &dyn ClientWorld {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_api::{EndTime, Entry, Filter, Group as GroupName, LeaseId, Member, Meta};
 
-use super::bindings::Recovery;
 use super::client::Client;
 use super::entries::{IntoIdent, ident};
 use super::error::Error;
@@ -57,7 +56,7 @@ impl Group {
         ttl: Duration,
     ) -> Result<HeldMembership, Error> {
         let join = self.client.join(&self.group, member).meta(meta).action()?;
-        let lease = Lease::start(&self.client, ttl, Recovery::BindAgain).await?;
+        let lease = self.client.membership_lease(ttl).await?;
         match lease.bind(join).await {
             Ok(bound) => Ok(HeldMembership { lease, entry: bound.granted.entry }),
             Err(error) => {

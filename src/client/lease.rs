@@ -26,6 +26,12 @@ impl Client {
         }
     }
 
+    /// Creates a lease for memberships, which is replaced in both modes whenever it is lost. Do not
+    /// hold a `cp` name under it, because its owner would never learn that it has to stop.
+    pub async fn membership_lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        Lease::start(self, ttl, Recovery::BindAgain).await
+    }
+
     /// Creates a lease that keeps itself alive, and is not replaced in either mode. Its id never
     /// changes, and its names are never registered again. In `ap` it is also lost when a sure
     /// server lacks it and no other server has it.
@@ -138,6 +144,12 @@ impl Lease {
             (_, true) => Ok(EndTime::Now),
             (result, false) => result,
         }
+    }
+
+    /// Stops restoring an entry without deleting it, so that another lease can take it over
+    /// without a gap. Until then, the entry lasts as long as the present lease.
+    pub fn forget(&self, granted: &GrantedEntry) {
+        self.renewer.bindings().release(&granted.entry.holder);
     }
 
     /// Revokes the lease, which ends everything bound to it.
