@@ -9,6 +9,7 @@ COPY --from=empty --chown=65532:65532 /data /data
 USER 65532:65532
 # What must survive lies there: give it a volume on a real disk.
 ENV QUORATE_DATA=/data \
+    XDG_STATE_HOME=/data \
     QUORATE_HTTP=0.0.0.0:7401 \
     QUORATE_PEER=0.0.0.0:7501
 VOLUME /data

@@ -15,6 +15,7 @@ use crate::consul::{self, ConsulApi};
 use crate::dns::{DnsSockets, Zone};
 use crate::listener::listen;
 use crate::metrics::Metrics;
+use crate::registrations::{LocalRegistration, Registrar, RegistrationFile};
 
 /// An agent whose ports are open.
 #[derive(Debug)]
@@ -22,30 +23,48 @@ pub struct Agent {
     client: Client,
     config: Config,
     dns: Option<DnsSockets>,
-    consul: Option<TcpListener>,
+    consul: Option<ConsulPort>,
 }
 
-/// A port that cannot be opened.
+/// The socket of the Consul port, and the registrations that were made through it.
+#[derive(Debug)]
+struct ConsulPort {
+    listener: TcpListener,
+    address: SocketAddr,
+    file: RegistrationFile,
+    saved: Vec<LocalRegistration>,
+}
+
+impl ConsulPort {
+    fn open(address: SocketAddr, config: &Config) -> Result<Self, BindError> {
+        let listener = listen(address).map_err(|why| BindError::Consul(address, why))?;
+        let address = listener.local_addr().map_err(|why| BindError::Consul(address, why))?;
+        let opened = RegistrationFile::open(config.registrations.as_deref(), address);
+        let (file, saved) = opened.map_err(BindError::Registrations)?;
+        Ok(Self { listener, address, file, saved })
+    }
+}
+
+/// A port or a file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error("cannot serve DNS at {0}: {1}")]
     Dns(SocketAddr, io::Error),
     #[error("cannot serve Consul's API at {0}: {1}")]
     Consul(SocketAddr, io::Error),
+    #[error("{0}")]
+    Registrations(String),
 }
 
 impl Agent {
     /// Opens the ports, and calls no server yet. The client's credential is used for the copy and
-    /// to name the leader: keys and sessions use the token of their caller.
+    /// to name the leader: keys, sessions and registrations use their caller's access token.
     pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
         let dns = match config.dns {
             Some(address) => Some(DnsSockets::bind(address).await.map_err(|why| BindError::Dns(address, why))?),
             None => None,
         };
-        let consul = match config.consul {
-            Some(address) => Some(listen(address).map_err(|why| BindError::Consul(address, why))?),
-            None => None,
-        };
+        let consul = config.consul.map(|address| ConsulPort::open(address, &config)).transpose()?;
         Ok(Self { client, config, dns, consul })
     }
 
@@ -56,7 +75,7 @@ impl Agent {
 
     /// Returns the address for Consul's API, with the port that was chosen.
     pub fn consul_address(&self) -> Option<SocketAddr> {
-        self.consul.as_ref()?.local_addr().ok()
+        self.consul.as_ref().map(|port| port.address)
     }
 
     /// Serves until the future is dropped, whatever becomes of the servers.
@@ -66,13 +85,18 @@ impl Agent {
     pub async fn run(self) {
         let mut parts = JoinSet::new();
         let metrics = Arc::new(Metrics::new());
+        let service_client = self.service_client();
         let catalogs = self.start_copies(&mut parts);
         if let Some(sockets) = self.dns {
             let zone = Zone::new(&self.config, catalogs.clone(), metrics.clone());
             parts.spawn(sockets.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
-        if let Some(listener) = self.consul {
-            parts.spawn(consul::serve(listener, ConsulApi::new(self.client, self.config, catalogs, metrics)));
+        if let Some(ConsulPort { listener, file, saved, .. }) = self.consul {
+            let registrar = Registrar::new(service_client, self.config.clone(), catalogs.services.clone(), saved);
+            let registrar = Arc::new(registrar);
+            parts.spawn(registrar.clone().run(file));
+            let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
+            parts.spawn(consul::serve(listener, api));
         }
         parts.join_all().await;
     }

@@ -17,7 +17,7 @@ const SERVER_CONNECTION_BYTES: usize = 128 * KIB;
 /// The cost of a page of keys while it is received, parsed and encoded.
 const PAGE_BYTES: usize = 4 * MIB;
 
-/// The limits on callers. They add up to about two thirds of the budget. The rest is left for the
+/// The limits on callers. They add up to about four fifths of the budget. The rest is left for the
 /// copy of the registry, whose size the servers decide.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AgentBudget {
@@ -29,6 +29,8 @@ pub(crate) struct AgentBudget {
     pub server_requests: usize,
     /// Pages of keys that are read concurrently.
     pub pages: usize,
+    /// Bytes of registered services and their checks.
+    pub registration_bytes: usize,
 }
 
 impl AgentBudget {
@@ -40,6 +42,7 @@ impl AgentBudget {
             response_bytes: shared / 8,
             server_requests: shared / 32 / SERVER_CONNECTION_BYTES,
             pages: (shared / 16 / PAGE_BYTES).max(2),
+            registration_bytes: shared / 8,
         }
     }
 

@@ -43,6 +43,11 @@ impl Config {
     /// The smallest memory budget. A smaller one gives the same limits.
     pub const MEMORY_MIN: usize = 64 << 20;
     pub const MEMORY_DEFAULT: usize = 1 << 30;
+
+    /// Returns the address that the agent gives for its own machine.
+    pub(crate) fn own_address(&self) -> Host {
+        self.advertise.clone().unwrap_or(Host::Ip(Ipv4Addr::LOCALHOST.into()))
+    }
 }
 
 impl Default for Config {

@@ -1,8 +1,8 @@
 //! Quorate for programs that people already run: DNS, and a part of Consul's HTTP API.
 //!
 //! An agent runs on each machine, and serves that machine's programs. It is a client of the
-//! servers: it has no id and no disk, and uses nothing but their public API. Its rules are protocol
-//! G1 to G5.
+//! servers: it uses nothing but their public API, and stores nothing but the registrations of its
+//! machine. Its rules are protocol G1 to G7.
 //!
 //! ```no_run
 //! use quorate_agent::{Agent, Config};
@@ -18,6 +18,7 @@
 //!
 //! - [`config`], [`agent`]: the settings, and the ports that are opened
 //! - [`catalog`]: the copy of the registry, and the watch that keeps it
+//! - [`health`], [`registrations`]: the services of this machine, and their checks
 //! - [`dns`], [`consul`]: the two protocols
 //! - [`budget`], [`listener`]: the limits, and the connection that gives way at a limit
 //! - [`index`], [`metrics`]: small parts that the protocols share
@@ -34,8 +35,9 @@ mod health;
 mod index;
 mod listener;
 mod metrics;
+mod registrations;
 
 pub use crate::agent::{Agent, BindError};
 pub use crate::catalog::Host;
 pub use crate::config::{Config, DnsName};
-pub use crate::health::{HealthStatus, HealthTracker, Thresholds};
+pub use crate::health::{HealthProbe, HealthStatus, HealthTracker, HttpProbe, ProbeResult, Redirects, Thresholds};

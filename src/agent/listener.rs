@@ -29,7 +29,7 @@ pub(crate) enum Activity {
     Idle,
     /// A request that needs no access token, such as one for the catalog.
     Public,
-    /// A request for one key or session.
+    /// A request for one key, session or registration.
     Key(u64),
     /// A request for all keys under a prefix.
     Prefix(u64),

@@ -16,6 +16,9 @@ pub(crate) struct Metrics {
     pub is_current: Gauge,
     pub services: Gauge,
     pub instances: Gauge,
+    pub registrations: Gauge,
+    pub provisional_registrations: Gauge,
+    pub unlisted_instances: Gauge,
     registry: Registry,
 }
 
@@ -31,6 +34,13 @@ impl Metrics {
             ("copy_current", "1 while the copy follows a server that is sure or has a majority", &metrics.is_current),
             ("services", "Groups in the copy that have an instance", &metrics.services),
             ("instances", "Members in the copy that are a HOST:PORT", &metrics.instances),
+            ("registrations", "Services and machine checks that are registered here", &metrics.registrations),
+            ("provisional_registrations", "Registrations that wait for a server", &metrics.provisional_registrations),
+            (
+                "unlisted_instances",
+                "Healthy local services missing or outdated in the copy",
+                &metrics.unlisted_instances,
+            ),
         ];
         for (name, help, gauge) in gauges {
             registry.register(name, help, gauge.clone());

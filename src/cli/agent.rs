@@ -139,6 +139,7 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
     let agent = Agent::bind(client, config).await.map_err(|error| match error {
         BindError::Dns(..) => anyhow!("{error}; choose another address with --dns, or pass --dns off"),
         BindError::Consul(..) => anyhow!("{error}; choose another address with --consul, or pass --consul off"),
+        BindError::Registrations(_) => anyhow!("{error}; --registrations chooses another file"),
     })?;
     let (dns, consul) = (agent.dns_address(), agent.consul_address());
     if [dns, consul].iter().flatten().any(|address| !address.ip().is_loopback()) {

@@ -6,6 +6,7 @@
 //!   groups and what belongs to them
 //! - [`delete_prefix`]: the deletion of many names or members
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
+//! - [`run_check`]: the health check of `run`
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
 //! - [`survey`], [`can_stop`]: the checks that all endpoints belong to one cluster, and that a
@@ -39,6 +40,7 @@ mod program;
 mod referee;
 mod registry;
 mod run;
+mod run_check;
 mod serve;
 mod supervise;
 mod survey;

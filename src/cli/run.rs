@@ -1,35 +1,28 @@
 //! `quorate run`: a program that is in a group for as long as it runs and its check succeeds.
 //!
-//! It leaves before it is asked to end, so that no client is sent to a server that is stopping. The
-//! registry is never a reason to stop it.
+//! Before the program is asked to stop, it leaves the group and keeps serving for a drain period,
+//! because proxies and resolvers take time to notice. The registry is never a reason to stop it.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::future::pending;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use hyper::Uri;
-use jiff::SignedDuration;
 use quorate_api::{Group, Member, Meta};
-use quorate_client::{Access, Caller, Client};
+use quorate_client::Client;
 use quorate_server::STDERR;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connect::{self, Connect, UsageError};
 use super::hold::{parse_ttl, reporting_client};
-use super::program::{self, ChildProgram, SignalRelay};
+use super::program::{self, ChildProgram, SideShell, SignalRelay};
+use super::run_check::{ProgramCheck, RunCheckArgs, parse_time};
 
-/// The number of failed checks in a row that takes the program out of its group.
-const FAILURES_MAX: u32 = 3;
-/// How often a program is checked at least that is not in its group yet.
-const JOINING_PERIOD: Duration = Duration::from_secs(1);
 /// The mean pause before another attempt to join. The members of a fleet must not try in step.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -51,12 +44,12 @@ pub struct RunArgs {
     /// How long the membership lasts if quorate itself is killed or cut off
     #[arg(long, value_parser = parse_ttl, default_value = "10s")]
     ttl: Duration,
-    /// Be in the group only while this URL answers with a status from 200 to 399
-    #[arg(long, value_name = "URL", value_parser = HealthCheck::parse)]
-    check: Option<HealthCheck>,
-    /// How often to check, and how long an answer may take
-    #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "5s", requires = "check")]
-    check_period: Duration,
+    /// How long the program keeps serving after it has left the group, before it gets the signal to
+    /// stop. A second signal ends the wait
+    #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "5s")]
+    drain: Duration,
+    #[command(flatten)]
+    check: RunCheckArgs,
     #[command(flatten)]
     connect: Connect,
     /// The program to run
@@ -71,34 +64,52 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         Err(UsageError(why)) => return Ok(super::usage(&why).into()),
     };
     let mut signals = SignalRelay::start()?;
+    let check = match ProgramCheck::new(&args.check, SideShell::new(&signals)) {
+        Ok(check) => check,
+        Err(UsageError(why)) => return Ok(super::usage(&why).into()),
+    };
     let runtime = super::runtime()?;
     let end = runtime.block_on(async {
         let mut program = ChildProgram::start(&args.command, None, None, &signals).await?;
         let stop = Notify::new();
-        let mut membership = pin!(args.keep_membership(&client, &stop));
-        let mut is_over = false;
-        // Asks the program to end once it has left the group.
+        let mut membership = pin!(args.keep_membership(&client, check, &stop));
+        let mut is_stopping = false;
+        // The signal that the program gets at the end of the drain period.
         let mut held_back = None;
+        // The end of the drain period, which is known once the membership is over.
+        let mut drained_at = None;
         loop {
             tokio::select! {
                 end = program.ended() => {
                     stop.notify_one();
-                    if !is_over {
+                    if drained_at.is_none() {
                         membership.await;
                     }
                     return end;
                 }
-                Some(signal) = signals.next() => match signal {
-                    signal if signal.asks_to_end() && !is_over && held_back.is_none() => {
-                        held_back = Some(signal);
+                Some(signal) = signals.next() => {
+                    if signal.asks_to_end() {
                         stop.notify_one();
+                        // A second signal comes from somebody who does not want to wait. A signal
+                        // to the process group has reached the program already.
+                        let is_first = !std::mem::replace(&mut is_stopping, true);
+                        held_back = (is_first && !signal.reached_group).then_some(signal);
                     }
-                    // A second one is from somebody who does not want to wait.
-                    signal => program.signal(signal),
-                },
-                () = &mut membership, if !is_over => {
-                    is_over = true;
-                    held_back.into_iter().for_each(|signal| program.signal(signal));
+                    if held_back.is_none() || !signal.asks_to_end() {
+                        program.signal(signal);
+                    }
+                }
+                left_at = &mut membership, if drained_at.is_none() => {
+                    drained_at = Some(left_at.map_or_else(Instant::now, |left_at| left_at + args.drain));
+                    if held_back.is_some() && drained_at > Some(Instant::now()) {
+                        STDERR.line(&format!(
+                            "quorate: draining {} for up to {:?}; a second signal stops the program now",
+                            args.member, args.drain
+                        ));
+                    }
+                }
+                () = sleep_until(drained_at.unwrap_or_else(Instant::now)), if drained_at.and(held_back).is_some() => {
+                    held_back.take().into_iter().for_each(|signal| program.signal(signal));
                 }
             }
         }
@@ -110,17 +121,20 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
 
 impl RunArgs {
     /// Joins whenever the program is healthy, and leaves when it is not. Returns when it has left
-    /// because of `stop`.
-    async fn keep_membership(&self, client: &Client, stop: &Notify) {
+    /// because of `stop`, with the time at which it last left the group, if it ever joined.
+    async fn keep_membership(&self, client: &Client, mut check: ProgramCheck, stop: &Notify) -> Option<Instant> {
         let Self { group, member, ttl, .. } = self;
         let joined = quorate_client::Group::new(client, group).expect("it was parsed");
         // One line for each trouble, however long it lasts.
         let mut is_reported = false;
+        let report_wait =
+            |why: &str| STDERR.line(&format!("quorate: {member} joins {group} once its check succeeds: {why}"));
+        let mut left_at = None;
         loop {
             tokio::select! {
                 biased;
-                () = stop.notified() => return,
-                () = self.healthy() => {}
+                () = stop.notified() => return left_at,
+                () = check.healthy(report_wait) => {}
             }
             // A stop does not cancel this call: the member may have joined, and then has to leave.
             let held = match joined.join(member, &self.meta, *ttl).await {
@@ -134,7 +148,7 @@ impl RunArgs {
                         is_reported = true;
                     }
                     tokio::select! {
-                        () = stop.notified() => return,
+                        () = stop.notified() => return left_at,
                         () = sleep(RETRY_PAUSE.mul_f64(rand::random_range(0.5..1.5))) => continue,
                     }
                 }
@@ -144,7 +158,7 @@ impl RunArgs {
             // From here on the client keeps the member in the group.
             let is_stopped = tokio::select! {
                 () = stop.notified() => true,
-                why = self.unhealthy() => {
+                why = check.unhealthy() => {
                     STDERR.line(&format!("quorate: {member} leaves {group}: {why}"));
                     false
                 }
@@ -154,75 +168,10 @@ impl RunArgs {
                     "quorate: {member} could not leave {group}, and is a member for up to {ttl:?}: {error}"
                 ));
             }
+            left_at = Some(Instant::now());
             if is_stopped {
-                return;
+                return left_at;
             }
         }
     }
-
-    /// Returns when a check succeeds. Says why it waits, once for each reason.
-    async fn healthy(&self) {
-        let Some(check) = &self.check else { return };
-        let mut reported = BTreeSet::new();
-        while let Err(why) = check.carry_out(self.check_period).await {
-            if reported.insert(why.clone()) {
-                STDERR.line(&format!("quorate: {} joins {} once its check succeeds: {why}", self.member, self.group));
-            }
-            sleep(self.check_period.min(JOINING_PERIOD)).await;
-        }
-    }
-
-    /// Returns when checks fail again and again, with the reason.
-    async fn unhealthy(&self) -> String {
-        let Some(check) = &self.check else { return pending().await };
-        let mut failures = 0;
-        loop {
-            sleep(self.check_period).await;
-            match check.carry_out(self.check_period).await {
-                Ok(()) => failures = 0,
-                Err(why) if failures + 1 == FAILURES_MAX => return why,
-                Err(_) => failures += 1,
-            }
-        }
-    }
-}
-
-/// A URL that says whether the program is healthy.
-#[derive(Clone, Debug)]
-struct HealthCheck {
-    server: String,
-    path: String,
-    access: Access,
-}
-
-impl HealthCheck {
-    fn parse(url: &str) -> Result<Self, String> {
-        let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme().is_some());
-        let uri = uri.ok_or("expected http://HOST:PORT/PATH or https://HOST:PORT/PATH")?;
-        let (scheme, authority) = (uri.scheme_str().unwrap_or_default(), uri.authority().map_or("", |at| at.as_str()));
-        let server = format!("{scheme}://{authority}");
-        // Asked about its health, a program on this machine may show whatever certificate it has.
-        let access = Access::default().any_server(None).map_err(|why| why.to_string())?;
-        Caller::with_access(&server, &access).map_err(|why| why.to_string())?;
-        let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
-        Ok(Self { server, path, access })
-    }
-
-    /// Checks once. An error says what came instead.
-    async fn carry_out(&self, timeout: Duration) -> Result<(), String> {
-        let Self { server, path, access } = self;
-        // A new connection each time: a program that takes no more is not healthy.
-        let caller = Caller::with_access(server, access).map_err(|why| why.to_string())?;
-        match caller.status(path, timeout).await {
-            Ok(200..400) => Ok(()),
-            Ok(status) => Err(format!("{server}{path} answers {status}")),
-            Err(why) => Err(format!("{server}{path}: {why}")),
-        }
-    }
-}
-
-fn parse_period(text: &str) -> Result<Duration, String> {
-    let period = text.parse::<SignedDuration>().ok().and_then(|period| Duration::try_from(period).ok());
-    let period = period.filter(|period| *period >= Duration::from_millis(10));
-    period.ok_or_else(|| "expected a time such as 500ms, 5s or 1m".to_owned())
 }

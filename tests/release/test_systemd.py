@@ -197,12 +197,20 @@ class Package(unittest.TestCase):
         self.db1.shell(token)
         for machine in self.machines:
             machine.shell(install)
-        self.db1.quorate("join web 10.0.0.9:80")
+        self.db1.quorate("join web 10.0.0.9:80 --mode ap")
         self.addCleanup(self.db1.shell, "systemctl disable --now quorate-agent")
         self.db1.shell(start)
         request = r"GET /v1/catalog/service/web HTTP/1.0\r\nHost: localhost\r\n\r\n"
         response = self.db1.shell(f"exec 3<>/dev/tcp/127.0.0.1/8500; printf '{request}' >&3; cat <&3", check=False)
         self.assertIn("10.0.0.9", response, self.db1.log("quorate-agent"))
+
+        def call_agent(call, body=""):
+            head = rf"{call} HTTP/1.0\r\nX-Consul-Token: %s\r\nContent-Length: {len(body)}\r\n\r\n"
+            return self.db1.shell(f"exec 3<>/dev/tcp/127.0.0.1/8500; printf '{head}{body}' $(cat admin.token) >&3; cat <&3")
+
+        self.assertIn("200 OK", call_agent("PUT /v1/agent/service/register", '{"Name":"db","Address":"10.0.0.8","Port":1}'))
+        self.db1.shell("systemctl stop quorate-agent; systemctl start quorate-agent")
+        self.assertIn("10.0.0.8", call_agent("GET /v1/agent/services"))
 
         status = self.db1.shell(f"grep -E '^(Uid|Gid|Groups):' /proc/{self.db1.show('MainPID', 'quorate-agent')}/status")
         self.assertFalse(set(status.split()) & {"0", *self.db1.shell("id -u quorate; id -g quorate").split()})

@@ -13,7 +13,7 @@ use super::bad_day::{Job, LogPipe};
 use super::doc_examples::lacks;
 use super::nodes::{Nodes, QUORATE};
 
-const WRAPPERS: [&str; 2] = ["quorate lock job --", "quorate run --group web --member a:1 --"];
+const WRAPPERS: [&str; 2] = ["quorate lock job --", "quorate run --group web --member a:1 --drain 0s --"];
 
 /// Prints the number of each signal that it gets, however soon that follows another one.
 const COUNTER: &str = "

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use test_support::{skipped, temporary};
 
 use super::dev::{Dev, free_ports};
-use super::nodes::QUORATE;
+use super::nodes::{QUORATE, free_port};
 
 const SOON: Duration = Duration::from_secs(15);
 /// Enough for a stream that prints nothing until something happens.
@@ -119,20 +119,24 @@ struct Run {
     dir: tempfile::TempDir,
     /// Replaces the first of the printed ports.
     port: u16,
+    /// Replace the ports of an agent, 8500 and 8600.
+    agent_ports: [u16; 2],
     streams: Vec<Stream>,
     differences: String,
 }
 
 impl Run {
     fn new(port: u16) -> Self {
-        Self { dir: temporary(), port, streams: Vec::new(), differences: String::new() }
+        let agent_ports = [free_port(), free_port()];
+        Self { dir: temporary(), port, agent_ports, streams: Vec::new(), differences: String::new() }
     }
 
     /// Returns the printed ports, each with the one that is used instead.
     fn ports(&self) -> impl Iterator<Item = (u16, u16)> {
         let [http, peer] = PRINTED_PORTS.map(|first| (0..9).map(move |at| first + at));
         let used = self.port;
-        http.chain(peer).map(move |port| (port, used + port - PRINTED_PORTS[0]))
+        let of_servers = http.chain(peer).map(move |port| (port, used + port - PRINTED_PORTS[0]));
+        of_servers.chain([8500, 8600].into_iter().zip(self.agent_ports))
     }
 
     /// Returns a shell for commands as printed.
@@ -148,6 +152,8 @@ impl Run {
             .env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()))
             .env("QUORATE_DEV_PORT", self.port.to_string())
             .env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{}", self.port))
+            .env("QUORATE_CONSUL", format!("127.0.0.1:{}", self.agent_ports[0]))
+            .env("QUORATE_DNS", format!("127.0.0.1:{}", self.agent_ports[1]))
             .env("QUORATE_HTTP", format!("127.0.0.1:{}", self.port))
             .env("QUORATE_PEER", format!("127.0.0.1:{}", self.port + PRINTED_PORTS[1] - PRINTED_PORTS[0]))
             .stdin(Stdio::null());
@@ -323,6 +329,11 @@ fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
 #[test]
 fn the_page_of_the_http_api_works_as_printed() {
     on_fresh_cluster("docs/http-api.md", 15);
+}
+
+#[test]
+fn the_page_on_registering_services_works_as_printed() {
+    on_fresh_cluster("docs/registration.md", 6);
 }
 
 #[test]

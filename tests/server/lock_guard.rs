@@ -184,7 +184,7 @@ fn process_1_reaps_orphans_and_gets_signals() {
         for pid in $(cat orphans); do while kill -0 $pid 2> /dev/null; do sleep 0.02; done; done
         setsid sh -c 'trap \"echo clean > ended; exit\" TERM; kill -TERM 1; while :; do sleep 0.05 & wait; done'; true";
     let lock = ["lock", "job"].as_slice();
-    let run = ["run", "--group", "web", "--member", "a:1"].as_slice();
+    let run = ["run", "--group", "web", "--member", "a:1", "--drain", "0s"].as_slice();
     // Without a /proc of its own, the ids there are those of the outer namespace.
     let cases = [("--mount-proc", lock), ("--mount-proc", run), ("--mount", lock)];
     each(&cases, |port, flag, args| {

@@ -30,8 +30,9 @@ mod fair_shares;
 mod firewall;
 mod founding;
 mod health;
-mod hidden_entries;
 #[cfg(target_os = "linux")]
+mod health_endpoint;
+mod hidden_entries;
 mod holders;
 mod hostile;
 mod http;

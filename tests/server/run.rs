@@ -2,18 +2,18 @@
 //! registry.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use test_support::{temporary, until};
 
 use super::cli;
-use super::nodes::{Nodes, QUORATE, stderr};
+use super::health_endpoint::HealthEndpoint;
+use super::nodes::{Nodes, QUORATE, free_port, stderr};
 
 /// `quorate run` in the group `web`, killed with the test.
 struct Run(Child);
@@ -54,47 +54,83 @@ fn is_member(port: u16) -> bool {
     cli::stdout(&members).contains("10.0.0.5:80")
 }
 
-/// Answers HTTP requests with a status that can be changed, and a body that never ends. Returns
-/// its URL.
-fn health(status: &Arc<AtomicU16>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}/health?deep=1", listener.local_addr().unwrap());
-    let status = status.clone();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let mut request = [0; 1_024];
-            let len = stream.read(&mut request).unwrap_or(0);
-            assert!(request[..len].starts_with(b"GET /health?deep=1 HTTP/1.1\r\n"));
-            let status = status.load(Ordering::Relaxed);
-            let _ = write!(stream, "HTTP/1.1 {status} So\r\nConnection: close\r\n\r\nand so on");
-            let _ = stream.read_to_end(&mut Vec::new());
-        }
-    });
-    url
-}
-
 #[test]
-fn a_program_is_in_its_group_while_its_check_succeeds() {
+fn a_program_is_in_its_group_while_its_check_succeeds_consistently() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
-    let status = Arc::new(AtomicU16::new(503));
-    let url = health(&status);
-    let run = Run::start(port, &["--check", &url, "--check-period", "50ms"], "exec sleep 1000");
-    std::thread::sleep(std::time::Duration::from_millis(500));
+    let health = HealthEndpoint::start(503);
+    let url = health.url("/health?deep=1");
+    let with_password = url.replace("//", "//me:p%40ss@");
+    let flags = ["--check", &with_password, "--check-period", "50ms", "--check-header", "Host: shop", "--drain", "0"];
+    let run = Run::start(port, &flags, "exec sleep 1000");
+    health.wait_for_more_requests(5);
     assert!(!is_member(port), "it has joined although it is not healthy");
     for _ in 0..2 {
-        status.store(302, Ordering::Relaxed);
+        health.set(&[302]);
         until("it has joined", || is_member(port));
-        status.store(500, Ordering::Relaxed);
+        health.set(&[500]);
         until("it has left", || !is_member(port));
     }
+    // The count of joins below shows that a server which fails three checks of four stays out.
+    health.set(&[200, 500, 500, 500]);
+    health.wait_for_more_requests(9);
+
     run.signal(Signal::TERM);
     let (code, printed) = run.ended();
     assert_eq!(code, 128 + 15);
     assert_eq!(printed.matches("10.0.0.5:80 has joined web").count(), 2, "{printed}");
-    let waits = format!("quorate: 10.0.0.5:80 joins web once its check succeeds: {url} answers 503\n");
+    let waits = format!("quorate: 10.0.0.5:80 joins web once its check succeeds: {url} responded with 503\n");
     assert_eq!(printed.matches(&waits).count(), 1, "{printed}");
-    assert!(printed.contains(&format!("quorate: 10.0.0.5:80 leaves web: {url} answers 500")), "{printed}");
+    assert!(printed.contains(&format!("quorate: 10.0.0.5:80 leaves web: {url} responded with 500")), "{printed}");
+    let parts = ["GET /health?deep=1 HTTP/1.1\r\n", "host: shop\r\n", "authorization: Basic bWU6cEBzcw==\r\n"];
+    assert!(health.requests().iter().any(|request| parts.iter().all(|part| request.contains(part))));
+}
+
+#[test]
+fn a_check_can_be_a_tcp_connection_or_a_command() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let quick = ["--check-period", "200ms", "--check-failures", "1"];
+    let address = format!("127.0.0.1:{}", free_port());
+    let run = Run::start(port, &[&quick[..], &["--check", &format!("tcp://{address}")]].concat(), "exec sleep 1000");
+    let listener = TcpListener::bind(address).unwrap();
+    until("it has joined", || is_member(port));
+    drop(listener);
+    until("it has left", || !is_member(port));
+    drop(run);
+
+    // Once the file `hang` exists, the command waits for a child that never ends.
+    let dir = temporary();
+    let check = format!("cd {}; test ! -e hang || {{ sleep 1000 & echo $! >> pids; wait; }}", dir.path().display());
+    let _run = Run::start(port, &[&quick[..], &["--check-command", &check]].concat(), "exec sleep 1000");
+    until("it has joined", || is_member(port));
+    fs::write(dir.path().join("hang"), "").unwrap();
+    until("it has left", || !is_member(port));
+    until("the child of the command is killed", || {
+        let pids = fs::read_to_string(dir.path().join("pids")).unwrap_or_default();
+        pids.lines().next().is_some_and(|pid| test_kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap()).is_err())
+    });
+    fs::remove_file(dir.path().join("hang")).unwrap();
+    until("it has joined again", || is_member(port));
+}
+
+#[test]
+fn a_drain_is_skipped_after_a_second_signal_or_for_a_program_that_never_joined() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let mut run = Run::start(port, &["--drain", "1h"], "exec sleep 1000");
+    until("it has joined", || is_member(port));
+    run.signal(Signal::TERM);
+    until("it has left", || !is_member(port));
+    run.signal(Signal::INT);
+    until("it has ended", || run.0.try_wait().unwrap().is_some());
+    assert_eq!(run.ended().0, 128 + 2, "the program has received the first signal");
+
+    let health = HealthEndpoint::start(503);
+    let mut run = Run::start(port, &["--drain", "1h", "--check", &health.url("/")], "exec sleep 1000");
+    until("it is checked", || !health.requests().is_empty());
+    run.signal(Signal::TERM);
+    until("it has ended", || run.0.try_wait().unwrap().is_some());
 }
 
 #[test]
@@ -107,14 +143,16 @@ fn a_program_leaves_its_group_before_it_is_asked_to_end() {
          while :; do sleep 0.02; done",
         nodes.http_port(1)
     );
-    let run = Run::start(port, &["--meta", r#"{"rack":"b2"}"#], &script);
+    let run = Run::start(port, &["--meta", r#"{"rack":"b2"}"#, "--drain", "700ms"], &script);
     until("it has joined", || is_member(port));
     assert!(cli::stdout(&cli::run(port, &["members", "web"])).contains("b2"));
     run.signal(Signal::HUP);
-    std::thread::sleep(std::time::Duration::from_millis(200));
+    std::thread::sleep(Duration::from_millis(200));
     assert!(is_member(port), "a signal that ends nothing has made it leave");
+    let signalled_at = Instant::now();
     run.signal(Signal::TERM);
     let (code, printed) = run.ended();
+    assert!(signalled_at.elapsed() >= Duration::from_millis(700) && printed.contains("draining"), "{printed}");
     assert_eq!(code, 5);
     assert!(printed.contains("reloaded") && printed.contains("none"), "{printed}");
     assert!(!printed.contains("b2"), "it was still a member: {printed}");
@@ -126,7 +164,7 @@ fn a_program_leaves_its_group_before_it_is_asked_to_end() {
     let run =
         Command::new(QUORATE).args(["run", "--group", "g", "--member", "a:1", "--", "/no/such"]).output().unwrap();
     assert_eq!(run.status.code(), Some(127), "{}", stderr(&run));
-    for wrong in ["here", "localhost:80/health", "ftp://localhost/"] {
+    for wrong in ["here", "localhost:80/health", "ftp://localhost/", "tcp://localhost"] {
         let args = ["run", "--group", "g", "--member", "a:1", "--check", wrong, "--", "true"];
         assert_eq!(Command::new(QUORATE).args(args).output().unwrap().status.code(), Some(64), "{wrong}");
     }
@@ -139,7 +177,7 @@ fn a_program_outlives_the_registry_and_joins_again() {
     let dir = temporary();
     let beats = dir.path().join("beats");
     let script = format!("while :; do echo x >> {}; sleep 0.02; done", beats.display());
-    let run = Run::start(port, &["--ttl", "1s", "--timeout-ms", "300"], &script);
+    let run = Run::start(port, &["--ttl", "1s", "--timeout-ms", "300", "--drain", "0s"], &script);
     until("it has joined", || is_member(port));
     let lease = || {
         let members = cli::run(port, &["members", "web", "--json"]);
@@ -148,7 +186,7 @@ fn a_program_outlives_the_registry_and_joins_again() {
     };
     let first = lease();
     nodes.kill(0);
-    std::thread::sleep(std::time::Duration::from_secs(4));
+    std::thread::sleep(Duration::from_secs(4));
     let before = fs::metadata(&beats).unwrap().len();
     until("the program goes on", || fs::metadata(&beats).unwrap().len() > before);
     nodes.restart(0);

@@ -11,7 +11,7 @@ use super::cli;
 use super::ended_entries::Holding;
 use super::nodes::{Nodes, http, stderr};
 
-const RUN: [&str; 5] = ["run", "--group", "web", "--member", "run:1"];
+const RUN: [&str; 7] = ["run", "--group", "web", "--member", "run:1", "--drain", "0s"];
 const SLEEP: [&str; 3] = ["--", "sleep", "1000"];
 
 /// Returns how many of the paths below `/v1/ap` a node shows.

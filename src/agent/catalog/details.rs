@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::instance::Host;
+use super::host::Host;
 use crate::health::HealthStatus;
 
 /// The facts that an agent publishes about a registered instance, beside its tags and its meta.

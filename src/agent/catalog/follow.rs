@@ -1,10 +1,10 @@
-//! Keeps the copy by one watch (protocol G1).
+//! Keeps the copy by one watch (protocol G1), or reads a part of it once.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Change, Code, Filter, Subject};
-use quorate_client::{Call, Cause, Client, Watch, WatchUpdate};
+use quorate_api::{Change, Code, Filter, PAGE_LIMIT_MAX, Page, Subject};
+use quorate_client::{Call, Cause, Client, Error, Watch, WatchUpdate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Catalog;
@@ -32,6 +32,38 @@ pub(crate) async fn follow(client: Client, followed: Followed, prefixes: Vec<Str
             sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+/// Reads one service, or all services, from the servers. In `cp` the result includes every change
+/// that was acknowledged before the call.
+pub(crate) async fn read_groups(
+    client: &Client,
+    prefixes: &[String],
+    service: Option<&str>,
+) -> Result<CatalogState, Error> {
+    let scope = scope_of(prefixes, client.call(Call::credential()).await?.read);
+    let is_wanted = |group: &str| {
+        scope.watched.iter().any(|prefix| group.starts_with(prefix))
+            && service.is_none_or(|service| service.eq_ignore_ascii_case(group))
+    };
+    let mut state = CatalogState::new();
+    let mut page = Page { limit: PAGE_LIMIT_MAX, ..Page::default() };
+    loop {
+        let groups = client.groups(page.clone()).await?;
+        for count in groups.items {
+            if is_wanted(count.group.as_str()) {
+                client.all_members(count.group).await?.iter().for_each(|entry| state.insert(entry));
+            }
+        }
+        let Some(next) = groups.next else { break };
+        page.after = Some(next);
+    }
+    state.confirm(&scope);
+    Ok(state)
+}
+
+fn scope_of(prefixes: &[String], readable: Vec<String>) -> Scope {
+    Scope { watched: if prefixes.is_empty() { vec![String::new()] } else { prefixes.to_vec() }, readable }
 }
 
 /// The task that writes the copy.
@@ -125,8 +157,7 @@ impl Follower {
             Some(Cause::Rejected { .. }) => format!("{why}; start the agent again with a valid --credential-file"),
             Some(_) | None => format!("{why}; check --endpoints, and for https --tls-roots and --tls-cert"),
         })?;
-        let watched = if self.prefixes.is_empty() { vec![String::new()] } else { self.prefixes.clone() };
-        Ok(Scope { watched, readable: rights.read })
+        Ok(scope_of(&self.prefixes, rights.read))
     }
 
     /// Applies an update to the copy. Returns whether an entry stays that the watch has dropped.

@@ -1,16 +1,13 @@
 //! Members as instances of a service.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::net::IpAddr;
-use std::str::FromStr;
 
-use quorate_api::host::split_address;
 use quorate_api::{Member, Meta};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::details::{InstanceDetails, Weights};
+use super::host::Host;
 use crate::health::HealthStatus;
 
 /// A member that is a `HOST:PORT`.
@@ -25,14 +22,6 @@ pub(crate) struct Instance {
     pub meta: BTreeMap<String, String>,
     /// Present if the instance was registered with an agent.
     pub details: Option<Box<InstanceDetails>>,
-}
-
-/// A machine, by its IP address or its host name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub enum Host {
-    Ip(IpAddr),
-    Name(String),
 }
 
 impl Instance {
@@ -82,62 +71,5 @@ impl Instance {
     /// Returns whether the instance has all these tags. Case does not count, as in Consul.
     pub fn has_tags(&self, wanted: &[&str]) -> bool {
         wanted.iter().all(|wanted| self.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
-    }
-}
-
-impl Host {
-    /// Parses `HOST:PORT`.
-    pub(crate) fn with_port(text: &str) -> Option<(Self, u16)> {
-        let (host, port) = split_address(text)?;
-        let host = match host.strip_prefix('[') {
-            Some(ip) => Self::Ip(ip.trim_end_matches(']').parse().ok()?),
-            None => host.parse().map_or_else(|_| Self::Name(host.to_owned()), Self::Ip),
-        };
-        Some((host, port))
-    }
-
-    /// Parses an owner that is `HOST:PORT`, or an IP address alone. A word alone is no address:
-    /// most owners are words.
-    pub(crate) fn of_owner(text: &str) -> Option<(Self, Option<u16>)> {
-        match text.parse() {
-            Ok(ip) => Some((Self::Ip(ip), None)),
-            Err(_) => Self::with_port(text).map(|(host, port)| (host, Some(port))),
-        }
-    }
-}
-
-impl FromStr for Host {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let host = text.parse().map(Self::Ip).ok().or_else(|| Some(Self::with_port(&format!("{text}:1"))?.0));
-        match host {
-            Some(Self::Ip(ip)) if ip.is_unspecified() => Err("expected an address that other machines can connect to"),
-            Some(host) => Ok(host),
-            None => Err("expected an IP address or a host name, without a scheme or a port"),
-        }
-    }
-}
-
-impl TryFrom<String> for Host {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<Host> for String {
-    fn from(host: Host) -> Self {
-        host.to_string()
-    }
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ip(ip) => ip.fmt(f),
-            Self::Name(name) => f.write_str(name),
-        }
     }
 }

@@ -1,12 +1,13 @@
 //! The agent's copy of the registry (protocol G1). DNS and Consul's catalog are answered from it.
 //!
-//! - [`instance`], [`details`]: a member as an instance of a service
+//! - [`host`], [`details`], [`instance`]: a member as an instance of a service
 //! - [`state`]: the copy, and when it may say that something is absent
 //! - [`mod@follow`]: the watch that keeps the copy
 //! - this file: the copy as many tasks share it
 
 mod details;
 mod follow;
+mod host;
 mod instance;
 mod state;
 
@@ -16,8 +17,8 @@ use quorate_api::Name;
 use tokio::sync::{broadcast, watch};
 
 pub(crate) use self::details::{CheckSummary, InstanceDetails, TaggedAddress, Weights};
-pub(crate) use self::follow::{Followed, follow};
-pub use self::instance::Host;
+pub(crate) use self::follow::{Followed, follow, read_groups};
+pub use self::host::Host;
 pub(crate) use self::instance::Instance;
 pub(crate) use self::state::{CatalogState, Uncertain};
 

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{Entry, Group, Holder, Member, Name};
 
-use super::instance::{Host, Instance};
+use super::host::Host;
+use super::instance::Instance;
 use crate::index::next_index;
 
 /// The services and the owners that are addresses, as far as the agent knows them.

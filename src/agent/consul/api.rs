@@ -8,12 +8,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use quorate_api::{Action, Answer, ChangedBody, Code, CredentialBody, NameSelection, Outcome, Query, Reply};
 use quorate_client::{AccessToken, Call, CallError, Cause, Client};
 
+use super::body::{JsonWriter, SHORT_LEN_MAX, TooLong};
 use super::limits::{FairQueue, SharedLimits};
-use super::response::ApiError;
+use super::request::ConsulRequest;
+use super::response::{ApiError, HttpResponse};
 use crate::budget::AgentBudget;
 use crate::catalog::Catalogs;
 use crate::config::Config;
 use crate::metrics::Metrics;
+use crate::registrations::{Registrar, RegistrationError, Requester};
 
 /// Beyond this many reads all are forgotten, which only wakes each blocking query once in vain.
 const REMEMBERED_READS_MAX: usize = 16_384;
@@ -24,6 +27,7 @@ pub(crate) struct ConsulApi {
     pub(super) client: Client,
     pub(super) config: Config,
     pub(super) catalogs: Catalogs,
+    pub(super) registrar: Arc<Registrar>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) budget: AgentBudget,
     pub(super) limits: SharedLimits,
@@ -54,12 +58,19 @@ pub(super) struct Registry<'a> {
 }
 
 impl ConsulApi {
-    pub fn new(client: Client, config: Config, catalogs: Catalogs, metrics: Arc<Metrics>) -> Self {
+    pub fn new(
+        client: Client,
+        config: Config,
+        catalogs: Catalogs,
+        registrar: Arc<Registrar>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         let budget = AgentBudget::of(&config);
         Self {
             client,
             config,
             catalogs,
+            registrar,
             metrics,
             budget,
             limits: SharedLimits::new(&budget),
@@ -70,6 +81,32 @@ impl ConsulApi {
 
     pub(super) fn registry<'a>(&'a self, token: &'a AccessToken) -> Registry<'a> {
         Registry { client: self.client.clone(), token, queue: &self.limits.requests }
+    }
+
+    /// Asks the servers for the rights of a caller, when it is the caller's turn.
+    pub(super) async fn verify(&self, token: &AccessToken) -> Result<Requester, RegistrationError> {
+        let Ok(_turn) = self.limits.requests.wait(token).await else { return Ok(Requester::unverified(token)) };
+        Box::pin(Requester::verify(&self.client, &self.config, token)).await
+    }
+
+    /// Builds a response from the agent's memory. If it turns out to be long, it is built again
+    /// when it is its turn, and then waits for room.
+    pub(super) async fn respond_within_budget(
+        &self,
+        request: &ConsulRequest,
+        respond: impl Fn(JsonWriter) -> Result<Result<HttpResponse, TooLong>, ApiError>,
+    ) -> Result<HttpResponse, ApiError> {
+        let is_pretty = request.has("pretty");
+        if let Ok(short) = respond(JsonWriter::new(SHORT_LEN_MAX, is_pretty))? {
+            return Ok(short);
+        }
+
+        let _turn = self.limits.long_catalog.lock().await;
+        // Lets DNS and health probes run between two long responses, even on one core.
+        tokio::task::yield_now().await;
+        let mut response = respond(JsonWriter::new(self.budget.response_len_max(), is_pretty))??;
+        self.limits.reserve(response.body_mut()).await?;
+        Ok(response)
     }
 
     /// Refuses a call that would be let in by the agent's certificate alone.

@@ -36,6 +36,8 @@ pub(super) struct SharedLimits {
     /// Lists that hold room while they wait for their next page. If many grew at the same time,
     /// none would have enough room to finish.
     pub growing_lists: FairQueue,
+    /// Consistent queries of the catalog. Each holds a copy of its own, so one runs at a time.
+    pub consistent_catalog: FairQueue,
     /// Held while a long response of the catalog has been written but has no room yet.
     pub long_catalog: tokio::sync::Mutex<()>,
     response_bytes: Arc<Semaphore>,
@@ -48,6 +50,7 @@ impl SharedLimits {
             confirmations: FairQueue::new(budget.server_requests, QUEUE_TIMEOUT),
             pages: FairQueue::new(budget.pages, LIST_QUEUE_TIMEOUT),
             growing_lists: FairQueue::new(2, LIST_QUEUE_TIMEOUT),
+            consistent_catalog: FairQueue::new(2, QUEUE_TIMEOUT),
             long_catalog: tokio::sync::Mutex::default(),
             response_bytes: Arc::new(Semaphore::new(budget.response_bytes)),
         }

@@ -4,17 +4,24 @@
 //! - [`api`]: what all calls share
 //! - [`request`], [`response`], [`duration`]: parameters, answers and errors, as Consul writes them
 //! - [`limits`], [`body`]: the queues and the memory that callers share (protocol G5)
-//! - [`services`]: the catalog, from the agent's copy
+//! - [`about`]: the agent itself, and its servers
+//! - [`shapes`], [`services`]: the catalog, from the agent's copy
+//! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
 //! - [`key`], [`reads`], [`lists`], [`writes`]: keys, as names at the servers (protocol G2 and G3)
 //! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
 
+mod about;
 mod api;
 mod body;
+mod definitions;
 mod duration;
+mod fields;
 mod key;
 mod limits;
 mod lists;
+mod local;
 mod reads;
+mod register;
 mod request;
 mod response;
 mod routes;
@@ -22,6 +29,7 @@ mod server;
 mod services;
 mod session_id;
 mod sessions;
+mod shapes;
 mod writes;
 
 pub(crate) use self::api::ConsulApi;

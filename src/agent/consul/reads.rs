@@ -51,11 +51,8 @@ struct Baseline {
 }
 
 pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
-    request.allow(&["recurse", "keys", "separator", "raw", "index", "wait", "consistent"])?;
-    let is_stale = request.has("stale");
-    if is_stale && request.has("consistent") {
-        return Err(ApiError::bad("Cannot specify ?stale with ?consistent, conflicting semantics."));
-    }
+    request.allow(&["recurse", "keys", "separator", "raw", "index", "wait"])?;
+    let is_stale = !request.is_consistent()? && request.has("stale");
     let selection = match request.is_for_prefix() {
         true => NameSelection::Prefix(key.to_owned()),
         false => NameSelection::One(parse_name(key)?),
@@ -90,7 +87,7 @@ impl KeyRead<'_> {
         let mut confirming = pin!(self.confirm_until(blocking.index, is_over));
         tokio::select! {
             result = &mut confirming => result,
-            () = self.request.wait_out(blocking) => {
+            () = self.request.wait_out(blocking.deadline) => {
                 end.send_replace(true);
                 confirming.await
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, HOST};
+use hyper::header::{ACCEPT, AUTHORIZATION, HOST};
 use hyper::http::request::Parts;
 use hyper::{Method, Request};
 use quorate_api::host::{is_allowed, without_port};
@@ -34,8 +34,9 @@ const PARAMETERS_MAX: usize = 128;
 /// The path and the access token are copied several times on their way to a server.
 const URL_LEN_MAX: usize = 4 * 1024;
 const TOKEN_LEN_MAX: usize = 1024;
-/// The parameters that every call takes. The last two allow an old answer, and demand nothing.
-const COMMON_PARAMETERS: [&str; 5] = ["dc", "token", "pretty", "stale", "cached"];
+/// The parameters that every request takes. Clients add them to all requests, including those on
+/// which they have no effect in Consul either.
+const COMMON_PARAMETERS: [&str; 7] = ["dc", "token", "pretty", "stale", "cached", "consistent", "near"];
 
 /// A request whose body has been read.
 #[derive(Debug)]
@@ -45,6 +46,8 @@ pub(super) struct ConsulRequest {
     pub path: String,
     pub token: AccessToken,
     pub body: Bytes,
+    /// True if the `Accept` header begins with `text/plain`.
+    pub prefers_text: bool,
     parameters: Vec<(String, String)>,
     admission: Arc<Admission>,
 }
@@ -78,7 +81,8 @@ impl ConsulRequest {
             parameters.push((decode(name)?, decode(value)?));
         }
         let (method, token, body) = (head.method.clone(), AccessToken::default(), read_body(body).await?);
-        let mut request = Self { method, path, token, body, parameters, admission };
+        let prefers_text = head.headers.get(ACCEPT).is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
+        let mut request = Self { method, path, token, body, prefers_text, parameters, admission };
         request.token = request.find_token(&head)?;
         let own = config.datacenter.as_str();
         if let Some(other) = request.all("dc").find(|dc| !dc.is_empty() && !dc.eq_ignore_ascii_case(own)) {
@@ -108,8 +112,12 @@ impl ConsulRequest {
 
     /// Refuses every parameter but these and the common ones.
     pub fn allow(&self, known: &[&str]) -> Result<(), ApiError> {
-        // Some clients send a filter that is empty.
-        let is_void = |name: &str, value: &str| value.is_empty() && ["filter", "ns", "partition"].contains(&name);
+        // Some clients always send an empty filter, or a time to wait without an index to wait for.
+        let is_void = |name: &str, value: &str| match name {
+            "filter" | "node-meta" | "ns" | "partition" | "peer" => value.is_empty(),
+            "index" => ["", "0"].contains(&value),
+            _ => name == "wait",
+        };
         for (name, value) in &self.parameters {
             if !known.contains(&name.as_str()) && !COMMON_PARAMETERS.contains(&name.as_str()) && !is_void(name, value) {
                 let takes = known.iter().chain(&COMMON_PARAMETERS).copied().collect::<Vec<_>>().join(", ");
@@ -143,22 +151,47 @@ impl ConsulRequest {
         self.get(name).map(|text| text.parse().map_err(|_| bad(text))).transpose()
     }
 
+    /// Reads a parameter that can be true or false. Without a value it is true.
+    pub fn boolean(&self, name: &str) -> Result<Option<bool>, ApiError> {
+        match self.get(name).map(str::to_ascii_lowercase).as_deref() {
+            None => Ok(None),
+            Some("" | "1" | "t" | "true") => Ok(Some(true)),
+            Some("0" | "f" | "false") => Ok(Some(false)),
+            Some(other) => Err(ApiError::bad(format!("{name} has to be true or false, not {other:?}"))),
+        }
+    }
+
+    /// Returns whether the caller asks for a consistent read. Fails if it also allows an old one.
+    pub fn is_consistent(&self) -> Result<bool, ApiError> {
+        match ["stale", "cached"].into_iter().find(|name| self.has(name) && self.has("consistent")) {
+            Some(name) => {
+                Err(ApiError::bad(format!("Cannot specify ?{name} with ?consistent, conflicting semantics.")))
+            }
+            None => Ok(self.has("consistent")),
+        }
+    }
+
     /// Reads `index` and `wait`. Returns none if the query is not to block.
     pub fn blocking(&self) -> Result<Option<Blocking>, ApiError> {
-        let wait = self.get("wait").filter(|wait| !wait.is_empty()).map(|wait| duration::parse("wait", wait));
-        let wait = wait.transpose()?.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
+        let deadline = self.wait_deadline()?;
         let index = if self.get("index") == Some("") { None } else { self.number("index")? };
-        Ok(index.filter(|index| *index > 0).map(|index| Blocking { index, deadline: Instant::now() + wait }))
+        Ok(index.filter(|index| *index > 0).map(|index| Blocking { index, deadline }))
+    }
+
+    /// Reads `wait`, and returns the time until which the query may block.
+    pub fn wait_deadline(&self) -> Result<Instant, ApiError> {
+        let wait = self.get("wait").filter(|wait| !wait.is_empty()).map(|wait| duration::parse("wait", wait));
+        Ok(Instant::now() + wait.transpose()?.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX))
     }
 
     /// Waits until a blocking query has to respond although nothing has changed. Consul's clients
     /// accept an early response and ask again, whereas an error would end a `consul lock`.
-    pub async fn wait_out(&self, blocking: Blocking) {
+    pub async fn wait_out(&self, deadline: Instant) {
         if let Some(slot) = self.admission.take_blocking_slot() {
-            let _ = timeout_at(blocking.deadline, slot.hold()).await;
+            let _ = timeout_at(deadline, slot.hold()).await;
         } else {
             tracing::warn!("too many blocking queries: further ones return after 1 s; raise --memory");
-            sleep_until(blocking.deadline.min(Instant::now() + WAIT_WITHOUT_SLOT)).await;
+            sleep_until(deadline.min(Instant::now() + WAIT_WITHOUT_SLOT)).await;
         }
     }
 

@@ -10,6 +10,7 @@ use quorate_client::{Cause, Error};
 
 use super::body::{ResponseBody, TooLong};
 use crate::catalog::Uncertain;
+use crate::registrations::RegistrationError;
 
 pub(super) type HttpResponse = Response<ResponseBody>;
 
@@ -94,13 +95,40 @@ impl From<IdentError> for ApiError {
     }
 }
 
+impl From<RegistrationError> for ApiError {
+    fn from(error: RegistrationError) -> Self {
+        let status = match error {
+            RegistrationError::Forbidden(why) => return Self::forbidden(&why),
+            // RabbitMQ and Spring register again after this status.
+            RegistrationError::UnknownService(_) | RegistrationError::UnknownCheck(_) => 404,
+            RegistrationError::TooLarge(_) => 413,
+            RegistrationError::NotTtl(_)
+            | RegistrationError::Unverified(_)
+            | RegistrationError::Full
+            | RegistrationError::TooManyProvisional
+            | RegistrationError::Unsaved(_) => 500,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+/// Returns a response without a body. It has no content type, or clients would try to parse it.
+pub(super) fn empty(status: u16) -> HttpResponse {
+    with_status(status, ResponseBody::default())
+}
+
+fn with_status(status: u16, body: ResponseBody) -> HttpResponse {
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response
+}
+
 pub(super) fn plain(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> HttpResponse {
     typed(status, content_type, ResponseBody::short(body.into()))
 }
 
 pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody) -> HttpResponse {
-    let mut response = Response::new(body);
-    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let mut response = with_status(status, body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     // A raw value may be HTML that somebody else has written.
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

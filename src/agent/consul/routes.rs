@@ -1,21 +1,21 @@
-//! The list of calls, and those that are about the agent itself.
+//! The list of endpoints.
 
 use std::sync::Arc;
 
 use hyper::body::Incoming;
+use hyper::header::LOCATION;
 use hyper::{Method, Request};
 use quorate_api::Mode;
-use quorate_client::{AccessToken, Call};
-use serde_json::json;
+use quorate_api::path::quote;
 
 use super::api::{ConsulApi, hash};
+use super::local::{self, HealthSelector};
 use super::request::ConsulRequest;
-use super::response::{ApiError, HttpResponse, plain};
+use super::response::{ApiError, HttpResponse, empty, plain};
 use super::services::{self, Listing};
-use super::{reads, sessions, writes};
+use super::{about, reads, register, sessions, writes};
+use crate::health::HealthStatus;
 use crate::listener::{Activity, Admission};
-
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Answers one request.
 pub(super) async fn route(
@@ -25,16 +25,23 @@ pub(super) async fn route(
 ) -> Result<HttpResponse, ApiError> {
     match request.uri().path() {
         "/livez" => return Ok(plain(200, "text/plain", "ok\n")),
-        "/readyz" => return ready(api),
-        "/metrics" => return Ok(metrics(api, admission)),
+        "/readyz" => return about::ready(api),
+        "/metrics" => return Ok(about::metrics(api, admission)),
         _ => {}
     }
+    let uri = request.uri().clone();
     let request = &ConsulRequest::read(request, admission.clone(), &api.config).await?;
+    if let Some(response) = redirect(request, uri.query()) {
+        return Ok(response);
+    }
+
     let path = request.path.strip_prefix("/v1/").unwrap_or_default();
     if path.starts_with("kv") || path.starts_with("session/") {
         let caller = hash(&request.token);
         admission.begin(if request.is_for_prefix() { Activity::Prefix(caller) } else { Activity::Key(caller) });
         api.check_own_rights(&request.token).await?;
+    } else if path.starts_with("agent/") {
+        admission.begin(Activity::Key(hash(&request.token)));
     } else {
         admission.begin(Activity::Public);
     }
@@ -48,14 +55,17 @@ pub(super) async fn route(
     }
     let list = |listing| services::list(api, request, listing);
     match (request.method.as_str(), &path.splitn(3, '/').collect::<Vec<_>>()[..]) {
-        ("GET", ["agent", "self"]) => describe(api, request),
-        ("GET", ["status", "leader"]) => leader(api, request).await,
+        (_, ["agent", ..]) => Box::pin(route_agent(api, request, path)).await,
+        ("GET", ["status", "leader"]) => about::leader(api, request).await,
+        ("GET", ["status", "peers"]) => about::peers(api, request).await,
         ("GET", ["catalog", "datacenters"]) => {
             request.allow(&[])?;
             Ok(request.json(&[api.config.datacenter.as_str()]))
         }
         ("GET", ["catalog", "services"]) => list(Listing::Services).await,
         ("GET", ["catalog", "nodes"]) => list(Listing::Nodes).await,
+        ("GET", ["catalog", "node", node]) => list(Listing::Node(node)).await,
+        ("GET", ["health", "node", node]) => list(Listing::NodeChecks(node)).await,
         ("GET", ["catalog", "service", service]) => list(Listing::Instances(service)).await,
         ("GET", ["health", "service", service]) => list(Listing::Health(service)).await,
         ("GET", ["health", "checks", service]) => list(Listing::Checks(service)).await,
@@ -64,20 +74,55 @@ pub(super) async fn route(
         ("PUT", ["session", "renew", id]) => sessions::renew(api, request, id).await,
         ("PUT", ["session", "destroy", id]) => sessions::destroy(api, request, id).await,
         ("GET", ["session", "info", id]) => sessions::info(api, request, id).await,
-        (method, parts) => Err(ApiError::new(
-            501,
-            format!("Quorate's agent does not have {method} {:?}: {}", request.path, advice(parts, api.client.mode())),
-        )),
+        (_, parts) => Err(not_implemented(api, request, parts)),
     }
+}
+
+/// Responds to a request below `agent/`. An id is the rest of the path, and may contain slashes.
+async fn route_agent(api: &ConsulApi, request: &ConsulRequest, path: &str) -> Result<HttpResponse, ApiError> {
+    let parts = path.split('/').collect::<Vec<_>>();
+    let rest = |from: usize| parts[from..].join("/");
+    let heartbeat = |status| async move { register::heartbeat(api, request, &rest(3), status).await };
+    match (request.method.as_str(), &parts[1..]) {
+        ("PUT", ["service", "register"]) => register::add_service(api, request).await,
+        ("PUT", ["service", "deregister", ..]) => register::remove_service(api, request, &rest(3)).await,
+        ("PUT", ["service", "maintenance", ..]) => register::maintenance(api, request, Some(&rest(3))).await,
+        ("PUT", ["maintenance"]) => register::maintenance(api, request, None).await,
+        ("PUT", ["check", "register"]) => register::add_check(api, request).await,
+        ("PUT", ["check", "deregister", ..]) => register::remove_check(api, request, &rest(3)).await,
+        ("PUT", ["check", "pass", ..]) => heartbeat(Some(HealthStatus::Passing)).await,
+        ("PUT", ["check", "warn", ..]) => heartbeat(Some(HealthStatus::Warning)).await,
+        ("PUT", ["check", "fail", ..]) => heartbeat(Some(HealthStatus::Critical)).await,
+        ("PUT", ["check", "update", ..]) => heartbeat(None).await,
+        (
+            method,
+            ["maintenance"]
+            | ["service", "register"]
+            | ["service", "deregister" | "maintenance", _, ..]
+            | ["check", "register" | "deregister" | "pass" | "warn" | "fail" | "update", ..],
+        ) => Err(ApiError::new(405, format!("method {method} not allowed: use PUT"))),
+        ("GET", ["self"]) => about::describe(api, request),
+        ("GET", ["services"]) => local::services(api, request).await,
+        ("GET", ["checks"]) => local::checks(api, request).await,
+        ("GET", ["service", ..]) => local::service(api, request, &rest(2)).await,
+        ("GET", ["health", "service", "id", ..]) => local::health(api, request, HealthSelector::Id(&rest(4))).await,
+        ("GET", ["health", "service", "name", ..]) => local::health(api, request, HealthSelector::Name(&rest(4))).await,
+        _ => Err(not_implemented(api, request, &parts)),
+    }
+}
+
+fn not_implemented(api: &ConsulApi, request: &ConsulRequest, parts: &[&str]) -> ApiError {
+    let advice = advice(parts, api.client.mode());
+    ApiError::new(501, format!("Quorate's agent does not have {} {:?}: {advice}", request.method, request.path))
 }
 
 /// Returns what to do in place of a call that the agent lacks.
 fn advice(path: &[&str], mode: Mode) -> String {
     match path {
-        ["agent", "service" | "check", ..] | ["catalog", "register" | "deregister"] => format!(
-            "it registers no services and runs no checks. Start the service with \
-             `quorate run --check URL --mode {mode} --group SERVICE --member HOST:PORT -- PROGRAM`"
-        ),
+        ["catalog", "register" | "deregister"] => {
+            "use agent/service/register, or start the service with `quorate run --check URL`".to_owned()
+        }
+        ["agent", "members"] => "agents do not know each other. Use catalog/nodes, or `quorate cluster`".to_owned(),
         ["txn"] => "there are no transactions. Write one key at a time, with ?cas=".to_owned(),
         ["session", "list" | "node", ..] => {
             format!("sessions are leases, which `quorate lease list --mode {mode}` shows")
@@ -87,43 +132,27 @@ fn advice(path: &[&str], mode: Mode) -> String {
     }
 }
 
-fn ready(api: &ConsulApi) -> Result<HttpResponse, ApiError> {
-    // A copy that is out of date still serves, so it is no reason to take the agent away.
-    api.catalogs.services.read().check_complete().map_err(|why| ApiError::new(503, why.to_string()))?;
-    Ok(plain(200, "text/plain", "ok\n"))
-}
+/// Redirects a path that has empty, `.` or `..` segments to its canonical form, as Consul does.
+fn redirect(request: &ConsulRequest, query: Option<&str>) -> Option<HttpResponse> {
+    let mut segments = Vec::new();
+    for segment in request.path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => _ = segments.pop(),
+            _ => segments.push(segment),
+        }
+    }
+    if request.path.ends_with('/') || segments.is_empty() {
+        segments.push("");
+    }
+    if request.path.split('/').skip(1).eq(segments.iter().copied()) {
+        return None;
+    }
 
-fn metrics(api: &ConsulApi, admission: &Admission) -> HttpResponse {
-    let (metrics, state) = (&api.metrics, api.catalogs.services.read());
-    let (services, instances) = state.counts();
-    metrics.services.set(services as i64);
-    metrics.instances.set(instances as i64);
-    metrics.is_complete.set(state.check_complete().is_ok().into());
-    metrics.is_current.set(state.is_current().into());
-    metrics.blocking_queries.set(admission.blocking_queries() as i64);
-    plain(200, OPEN_METRICS, metrics.text())
-}
-
-/// Describes the agent. Programs read their datacenter and the name of their machine here.
-fn describe(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
-    request.allow(&[])?;
-    let (datacenter, name) = (api.config.datacenter.as_str(), &api.config.node_name);
-    Ok(request.json(&json!({
-        "Config": { "Datacenter": datacenter, "NodeName": name, "Server": false, "Version": env!("CARGO_PKG_VERSION") },
-        "DebugConfig": {},
-        "Member": { "Name": name, "Tags": { "dc": datacenter } },
-        "Meta": { "quorate-mode": api.client.mode() },
-    })))
-}
-
-/// Names the leader, or nobody. Scripts wait for this before they write, so in `ap` it is any
-/// server that answers.
-async fn leader(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
-    request.allow(&[])?;
-    // No server checks the access token of this caller, so all such callers share one queue.
-    let _turn = api.limits.requests.wait(&AccessToken::default()).await?;
-    let cluster = api.client.call(Call::cluster()).await?;
-    let leader = if api.client.mode() == Mode::Ap { Some(cluster.node) } else { cluster.leader };
-    let address = cluster.nodes.iter().find(|node| Some(node.id) == leader).map_or("", |node| &node.peer);
-    Ok(request.json(&address))
+    let mut location = segments.iter().map(|segment| format!("/{}", quote(segment))).collect::<String>();
+    location.extend(query.into_iter().flat_map(|query| ["?", query]));
+    // After a 301, clients repeat a PUT as a GET or without its body, and report success.
+    let mut response = empty(if request.method == Method::PUT { 307 } else { 301 });
+    response.headers_mut().insert(LOCATION, location.try_into().ok()?);
+    Some(response)
 }

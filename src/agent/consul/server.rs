@@ -63,7 +63,10 @@ async fn answer(
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let mut response = route(&api, &admission, request).await.unwrap_or_else(|error| {
         // Many programs show only the status. The parameters are left out, as one may be a token.
-        if error.is_refusal() {
+        if uri.path().starts_with("/v1/agent/") && uri.path().ends_with("/register") {
+            // It has its own text, so that other rejections cannot hold it back as a repetition.
+            tracing::warn!(path = uri.path(), %error, "a registration has failed");
+        } else if error.is_refusal() {
             tracing::warn!(%method, path = uri.path(), %error, "a call was refused");
         }
         error.into_response()

@@ -1,182 +1,221 @@
 //! The catalog and its health, from the agent's copy (protocol G1).
 //!
-//! A service is a group, an instance is a member, and a node is a member's host. A member that is
-//! not healthy has left its group, so every instance has one check, which passes.
+//! A service is a group, and an instance is a member. A node is the agent that has registered an
+//! instance, or else the member's host. A critical instance has left its group, and is not listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hyper::header::HeaderValue;
+use quorate_api::Mode;
+use quorate_client::AccessToken;
 use serde_json::{Value, json};
 
 use super::api::ConsulApi;
-use super::body::{JsonWriter, ResponseBody, SHORT_LEN_MAX, TooLong};
+use super::body::{JsonWriter, ResponseBody, TooLong};
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, typed, with_index};
-use crate::catalog::{CatalogState, Host, Instance, Uncertain};
+use super::shapes::{NamedInstance, Shapes, checks_of, node_check};
+use crate::catalog::{CatalogState, CheckSummary, Uncertain, read_groups};
+use crate::config::Config;
+use crate::health::HealthStatus;
 
-/// A list that can be asked for, with the service or state in its path.
+/// A list that can be requested, with the service, the node or the state in its path.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Listing<'a> {
     Services,
     Nodes,
+    Node(&'a str),
+    NodeChecks(&'a str),
     Instances(&'a str),
     Health(&'a str),
     Checks(&'a str),
     ChecksInState(&'a str),
 }
 
-/// Answers a query of the catalog, once its index is not the caller's or its time is up.
+/// A listing with its parameters.
+#[derive(Debug)]
+struct CatalogQuery<'a> {
+    listing: Listing<'a>,
+    config: &'a Config,
+    tags: Vec<&'a str>,
+    wants_passing: bool,
+    /// The node whose instances come first.
+    near: Option<&'a str>,
+}
+
+/// Responds to a query of the catalog, once its index is not the caller's or its time is up.
 pub(super) async fn list(
     api: &ConsulApi,
     request: &ConsulRequest,
     listing: Listing<'_>,
 ) -> Result<HttpResponse, ApiError> {
-    listing.check(request)?;
+    let query = CatalogQuery::read(listing, request, &api.config)?;
+    let is_consistent = request.is_consistent()?;
+    let catalog = &api.catalogs.services;
     if let Some(blocking) = request.blocking()? {
         // Subscribed before the first look, so that no change is missed.
-        let mut changes = api.catalogs.services.service_changes();
+        let mut changes = catalog.service_changes();
         let changed = async {
-            while listing.index(&api.catalogs.services.read()) == blocking.index {
+            while listing.index(&catalog.read()) == blocking.index {
                 let _ = changes.changed().await;
             }
         };
         tokio::select! {
             biased;
             () = changed => {}
-            () = request.wait_out(blocking) => {}
+            () = request.wait_out(blocking.deadline) => {}
         }
     }
 
-    let tags = request.all("tag").filter(|tag| !tag.is_empty()).collect::<Vec<_>>();
-    let respond = |len_max| -> Result<Result<HttpResponse, TooLong>, Uncertain> {
-        let state = api.catalogs.services.read();
-        let writer = JsonWriter::new(len_max, request.has("pretty"));
-        let body = listing.body(&state, &tags, api.config.datacenter.as_str(), writer)?;
-        Ok(body.map(|body| with_index(typed(200, "application/json", body), listing.index(&state), state.is_current())))
-    };
-    if let Ok(short) = respond(SHORT_LEN_MAX)? {
-        return Ok(short);
+    if is_consistent && !catalog.read().is_current() {
+        let why = "the agent follows no server with a majority: try again, or leave out ?consistent for its last copy";
+        return Err(ApiError::new(500, why));
     }
-
-    let _turn = api.limits.long_catalog.lock().await;
-    // Lets DNS and health probes run between two long responses, even on one core.
-    tokio::task::yield_now().await;
-    let mut response = respond(api.budget.response_len_max())??;
-    api.limits.reserve(response.body_mut()).await?;
-    Ok(response)
+    if is_consistent && api.registrar.client.mode() == Mode::Cp {
+        return list_from_servers(api, request, &query).await;
+    }
+    api.respond_within_budget(request, |writer| {
+        let state = catalog.read();
+        query.respond(&state, listing.index(&state), "stale", writer)
+    })
+    .await
 }
 
-impl Listing<'_> {
-    fn check(self, request: &ConsulRequest) -> Result<(), ApiError> {
-        if request.has("consistent") {
-            return Err(ApiError::bad("the catalog is answered from the agent's copy: leave out ?consistent"));
-        }
+/// Responds with linearizable reads of the groups, which are made with the agent's own rights.
+async fn list_from_servers(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    query: &CatalogQuery<'_>,
+) -> Result<HttpResponse, ApiError> {
+    let service = query.listing.service();
+    let anybody = AccessToken::default();
+    let _turn = api.limits.consistent_catalog.wait_with_prefix(&anybody, service.unwrap_or_default()).await?;
+    // The index is taken first, so that every later change wakes the caller's next query.
+    let index = query.listing.index(&api.catalogs.services.read());
+    let state = read_groups(&api.registrar.client, &api.config.prefixes, service).await?;
+    api.respond_within_budget(request, |writer| query.respond(&state, index, "consistent", writer)).await
+}
+
+impl<'a> Listing<'a> {
+    fn service(self) -> Option<&'a str> {
         match self {
-            Self::Instances("") | Self::Health("") | Self::Checks("") => Err(ApiError::bad("Missing service name")),
-            Self::Instances(_) => request.allow(&["index", "wait", "tag"]),
-            Self::Health(_) => request.allow(&["index", "wait", "tag", "passing"]),
-            Self::ChecksInState(state) if !["any", "passing", "warning", "critical"].contains(&state) => {
-                Err(ApiError::bad(format!("there is no state {state:?}: ask for any, passing, warning or critical")))
-            }
-            Self::Services | Self::Nodes | Self::Checks(_) | Self::ChecksInState(_) => {
-                request.allow(&["index", "wait"])
-            }
+            Self::Instances(service) | Self::Health(service) | Self::Checks(service) => Some(service),
+            Self::Services | Self::Nodes | Self::Node(_) | Self::NodeChecks(_) | Self::ChecksInState(_) => None,
         }
     }
 
     fn index(self, state: &CatalogState) -> u64 {
-        match self {
-            Self::Instances(service) | Self::Health(service) | Self::Checks(service) => state.index_of(service),
-            Self::Services | Self::Nodes | Self::ChecksInState(_) => state.index(),
+        self.service().map_or(state.index(), |service| state.index_of(service))
+    }
+}
+
+impl<'a> CatalogQuery<'a> {
+    fn read(listing: Listing<'a>, request: &'a ConsulRequest, config: &'a Config) -> Result<Self, ApiError> {
+        match listing {
+            _ if listing.service() == Some("") => Err(ApiError::bad("Missing service name")),
+            Listing::Node("") | Listing::NodeChecks("") => Err(ApiError::bad("Missing node name")),
+            Listing::ChecksInState(state) if state != "any" && HealthStatus::parse(state).is_none() => {
+                Err(ApiError::bad(format!("there is no state {state:?}: ask for any, passing, warning or critical")))
+            }
+            Listing::Instances(_) => request.allow(&["index", "wait", "tag"]),
+            Listing::Health(_) => request.allow(&["index", "wait", "tag", "passing"]),
+            _ => request.allow(&["index", "wait"]),
+        }?;
+        let tags = request.all("tag").filter(|tag| !tag.is_empty()).collect();
+        let near = request.get("near").map(|near| if near == "_agent" { &config.node_name } else { near });
+        Ok(Self { listing, config, tags, wants_passing: request.boolean("passing")?.unwrap_or(false), near })
+    }
+
+    fn respond(
+        &self,
+        state: &CatalogState,
+        index: u64,
+        consistency: &'static str,
+        writer: JsonWriter,
+    ) -> Result<Result<HttpResponse, TooLong>, ApiError> {
+        let shapes = Shapes { datacenter: self.config.datacenter.as_str(), index };
+        Ok(self.body(self.select(state)?, shapes, writer).map(|body| {
+            let mut response = with_index(typed(200, "application/json", body), index, state.is_current());
+            response.headers_mut().insert("x-consul-effective-consistency", HeaderValue::from_static(consistency));
+            response
+        }))
+    }
+
+    /// Returns the instances that the response is about, in its order.
+    fn select(&self, state: &'a CatalogState) -> Result<Vec<NamedInstance<'a>>, Uncertain> {
+        let mut selected: Vec<_> = match self.listing.service() {
+            Some(service) => state.instances(service, &self.tags)?.into_iter().map(|it| (service, it)).collect(),
+            None => state.all_instances()?.into_iter().map(|(group, it)| (group.as_str(), it)).collect(),
+        };
+        selected.retain(|(_, instance)| instance.is_passing() || !self.wants_passing);
+        if let Listing::Node(node) | Listing::NodeChecks(node) = self.listing {
+            selected.retain(|(_, instance)| instance.node_name().eq_ignore_ascii_case(node));
         }
+        if let Some(near) = self.near {
+            // A member that `quorate run` has added is known to be local only by its address.
+            let address = self.config.advertise.as_ref().filter(|_| near == self.config.node_name);
+            selected.sort_by_cached_key(|(_, it)| it.node_name() != near && Some(&it.host) != address);
+        }
+        Ok(selected)
     }
 
     fn body(
-        self,
-        state: &CatalogState,
-        tags: &[&str],
-        datacenter: &str,
+        &self,
+        selected: Vec<NamedInstance<'_>>,
+        shapes: Shapes<'_>,
         writer: JsonWriter,
-    ) -> Result<Result<ResponseBody, TooLong>, Uncertain> {
-        let instances = |service| state.instances(service, tags).map(Vec::into_iter);
-        Ok(match self {
-            Self::Services => {
+    ) -> Result<ResponseBody, TooLong> {
+        let own_name = self.config.node_name.as_str();
+        match self.listing {
+            Listing::Services => {
                 let mut services = BTreeMap::<&str, BTreeSet<&String>>::new();
-                for (group, instance) in state.all_instances()? {
-                    services.entry(group.as_str()).or_default().extend(&instance.tags);
+                for (service, instance) in selected {
+                    services.entry(service).or_default().extend(&instance.tags);
                 }
                 writer.value(&services)
             }
-            Self::Nodes => {
-                let hosts = state.all_instances()?.into_iter().map(|(_, it)| &it.host).collect::<BTreeSet<_>>();
-                writer.array(hosts.into_iter().map(|host| node(host, datacenter)))
+            Listing::Nodes => {
+                let nodes = selected.iter().map(|(_, it)| (it.node_name(), it.node_address()));
+                let mut nodes = Vec::from_iter(nodes.collect::<BTreeMap<_, _>>());
+                nodes.sort_by_key(|(name, _)| Some(name.as_str()) != self.near);
+                writer.array(nodes.into_iter().map(|(name, address)| shapes.node(&name, address)))
             }
-            Self::Instances(service) => {
-                writer.array(instances(service)?.map(|it| catalog_entry(service, it, datacenter)))
+            Listing::Node(name) => {
+                let node = match selected.last() {
+                    Some((_, instance)) => shapes.node(&instance.node_name(), instance.node_address()),
+                    None if name == own_name => shapes.node(name, &self.config.own_address()),
+                    None => return writer.value(&Value::Null),
+                };
+                let services = selected.into_iter().map(|named| (named.1.id(), shapes.service(named)));
+                writer.value(&json!({ "Node": node, "Services": services.collect::<Value>() }))
             }
-            Self::Health(service) => writer.array(instances(service)?.map(|it| health_entry(service, it, datacenter))),
-            Self::Checks(service) => writer.array(instances(service)?.map(|it| check(service, it))),
-            Self::ChecksInState("any" | "passing") => {
-                writer.array(state.all_instances()?.into_iter().map(|(group, it)| check(group.as_str(), it)))
+            Listing::Instances(_) => writer.array(selected.into_iter().map(|named| shapes.catalog_entry(named))),
+            Listing::Health(_) => writer.array(selected.into_iter().map(|named| shapes.health_entry(named))),
+            Listing::NodeChecks(name) if selected.is_empty() && name == own_name => {
+                writer.array([shapes.check(name, &node_check(), None)])
             }
-            Self::ChecksInState(_) => {
-                state.check_complete()?;
-                Ok(writer.end_array())
-            }
-        })
+            Listing::NodeChecks(_) | Listing::ChecksInState("any") => write_checks(selected, shapes, writer, |_| true),
+            Listing::Checks(_) => write_checks(selected, shapes, writer, |check| !check.is_of_node),
+            Listing::ChecksInState(state) => write_checks(selected, shapes, writer, |it| it.status.as_str() == state),
+        }
     }
 }
 
-fn node(host: &Host, datacenter: &str) -> Value {
-    let host = host.to_string();
-    // Traefik tells instances apart by the ids of their node and their own.
-    json!({ "ID": host, "Node": host, "Address": host, "Datacenter": datacenter, "TaggedAddresses": {}, "Meta": {} })
-}
-
-fn catalog_entry(service: &str, instance: &Instance, datacenter: &str) -> Value {
-    let host = instance.host.to_string();
-    json!({
-        "ID": host,
-        "Node": host,
-        "Address": host,
-        "Datacenter": datacenter,
-        "TaggedAddresses": {},
-        "NodeMeta": {},
-        "ServiceID": instance.member,
-        "ServiceName": service,
-        "ServiceTags": instance.tags,
-        "ServiceAddress": host,
-        "ServicePort": instance.port,
-        "ServiceMeta": instance.meta,
-        "ServiceWeights": { "Passing": 1, "Warning": 1 },
-    })
-}
-
-fn health_entry(service: &str, instance: &Instance, datacenter: &str) -> Value {
-    json!({
-        "Node": node(&instance.host, datacenter),
-        "Service": {
-            "ID": instance.member,
-            "Service": service,
-            "Tags": instance.tags,
-            "Address": instance.host.to_string(),
-            "Port": instance.port,
-            "Meta": instance.meta,
-            "Weights": { "Passing": 1, "Warning": 1 },
-        },
-        "Checks": [check(service, instance)],
-    })
-}
-
-fn check(service: &str, instance: &Instance) -> Value {
-    json!({
-        "Node": instance.host.to_string(),
-        "CheckID": format!("service:{service}:{}", instance.member),
-        "Name": "Member of its group",
-        "Status": "passing",
-        "Notes": "",
-        "Output": "",
-        "ServiceID": instance.member,
-        "ServiceName": service,
-        "ServiceTags": instance.tags,
-    })
+/// Writes the wanted checks of the instances. A check of a node is written once.
+fn write_checks(
+    selected: Vec<NamedInstance<'_>>,
+    shapes: Shapes<'_>,
+    mut writer: JsonWriter,
+    is_wanted: impl Fn(&CheckSummary) -> bool,
+) -> Result<ResponseBody, TooLong> {
+    let mut written = BTreeSet::new();
+    for named in selected {
+        let node = named.1.node_name();
+        for check in checks_of(named).into_iter().filter(&is_wanted) {
+            if !check.is_of_node || written.insert((node.clone(), check.id.clone())) {
+                writer.push(&shapes.check(&node, &check, Some(named)))?;
+            }
+        }
+    }
+    Ok(writer.end_array())
 }

@@ -12,6 +12,7 @@ use super::duration;
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, with_index};
 use super::session_id::{SessionId, SessionSettings};
+use super::shapes::NEUTRAL_INDEX;
 use crate::index::next_index;
 
 const TTL_MIN: Duration = Duration::from_secs(1);
@@ -70,7 +71,7 @@ pub(super) async fn destroy(api: &ConsulApi, request: &ConsulRequest, id: &str) 
 }
 
 pub(super) async fn info(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
-    request.allow(&["consistent"])?;
+    request.allow(&[])?;
     let session = parse_id(id)?;
     let found = is_alive(&api.registry(&request.token), &session).await?.then(|| describe(api, &session));
     Ok(with_index(request.json(&found.as_slice()), next_index(0), true))
@@ -133,6 +134,10 @@ fn describe(api: &ConsulApi, session: &SessionId) -> Value {
         "TTL": format!("{}s", ttl.as_secs_f64()),
         "LockDelay": lock_delay.as_nanos() as u64,
         "Behavior": if deletes { "delete" } else { "release" },
+        "NodeChecks": [],
+        "ServiceChecks": null,
+        "CreateIndex": NEUTRAL_INDEX,
+        "ModifyIndex": NEUTRAL_INDEX,
     })
 }
 
@@ -161,7 +166,7 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
             ("checks" | "nodechecks" | "servicechecks", Value::Array(checks)) => {
                 if let Some(check) = checks.iter().find(|check| *check != "serfHealth") {
                     return Err(ApiError::bad(format!(
-                        "Quorate runs no check {check}: leave it out, and renew by TTL"
+                        "a session cannot depend on the check {check}: leave it out, and renew by TTL"
                     )));
                 }
             }

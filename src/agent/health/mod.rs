@@ -1,7 +1,10 @@
 //! Health checks, for the agent and for `quorate run`.
 //!
+//! - [`probe`]: one HTTP request or TCP connection, and its result
 //! - [`status`]: the status that follows from a series of results
 
+mod probe;
 mod status;
 
+pub use self::probe::{HealthProbe, HttpProbe, ProbeResult, Redirects};
 pub use self::status::{HealthStatus, HealthTracker, Thresholds};

@@ -150,6 +150,34 @@ impl ChildProgram {
     }
 }
 
+/// Runs short shell commands beside a [`ChildProgram`]. Only the signal relay can learn their exit
+/// status, because it reaps all children.
+pub struct SideShell {
+    children: relay::Children,
+    signals: signals::InheritedSignals,
+}
+
+impl SideShell {
+    pub fn new(relay: &SignalRelay) -> Self {
+        Self { children: relay.children().clone(), signals: relay.inherited().clone() }
+    }
+
+    /// Runs a command without input or output. Cancelling the future kills the command.
+    pub async fn run(&self, script: &str) -> io::Result<ExitStatus> {
+        let mut process = Command::new("/bin/sh");
+        process.args(["-c", script]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        remove_secrets(&mut process);
+        let signals = self.signals.clone();
+        let prepare = move || {
+            signals.restore();
+            descendants::die_with_parent()
+        };
+        // SAFETY: between fork and exec the closure only makes system calls, and allocates nothing.
+        unsafe { process.pre_exec(prepare) };
+        self.children.run(process).await
+    }
+}
+
 /// Returns none if the group's leader is outside of this process's namespace.
 fn own_group() -> Option<Pid> {
     Pid::from_raw(descendants::group_of(0))
@@ -167,10 +195,14 @@ fn helper(name: &str) -> Command {
     let path = path.or_else(|| std::env::current_exe().ok()).or_else(|| std::env::args_os().next().map(PathBuf::from));
     let mut process = Command::new(path.unwrap_or_default());
     process.arg0(name);
+    remove_secrets(&mut process);
+    process
+}
+
+fn remove_secrets(process: &mut Command) {
     for secret in SECRETS {
         process.env_remove(secret);
     }
-    process
 }
 
 /// Runs the guard or the probe, if this process was started as one.

@@ -8,7 +8,9 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
-use super::support::{ANSWER_TIMEOUT, at_server, index, join, leave, member_ids, node_and_agent};
+use super::relay::{Relay, RelayFault};
+use super::support::{ANSWER_TIMEOUT, Agent, at_server, index, join, leave, member_ids, node_and_agent};
+use crate::nodes::Nodes;
 
 #[test]
 fn the_catalog_lists_members_as_instances_that_pass_their_check() {
@@ -120,4 +122,22 @@ fn blocking_queries_leave_room_for_other_calls_and_end_with_their_callers() {
 
     drop((waiting, idle));
     agent.wait_blocking(0);
+}
+
+#[test]
+fn a_consistent_query_sees_what_the_copy_has_missed_and_fails_without_a_server() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    join(port, "cp", "web", &["10.0.0.1:80"], &[]);
+    let relay = Relay::start(port);
+    let agent = Agent::start(&[relay.port], &["--advertise", "10.0.0.2"]);
+    agent.wait_members("web", &["10.0.0.1:80"]);
+
+    relay.set(RelayFault::Silence);
+    join(port, "cp", "web", &["10.0.0.2:80"], &[]);
+    assert!(agent.members("web?consistent").is_err());
+    relay.set(RelayFault::None);
+    assert_eq!(agent.members("web").unwrap(), ["10.0.0.1:80"]);
+    assert_eq!(agent.members("web?consistent&near=_agent").unwrap(), ["10.0.0.2:80", "10.0.0.1:80"]);
+    assert_eq!(agent.get("/v1/health/state/any?consistent").json().as_array().unwrap().len(), 2);
 }

@@ -137,6 +137,7 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
     join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80"], &["blue"]);
     agent.wait_members("web", &["10.0.0.1:80"]);
     let settings = r#"{"TTL":"1m30.5s","LockDelay":15,"Behavior":"delete","Checks":["serfHealth"]}"#;
+    let service = r#"{"Name":"a","Address":"::1","Port":1,"Meta":{"a":"b"},"Check":{"TTL":"9h","OutputMaxSize":1}}"#;
     let session = "01234567-89ab-cdef-0123-7fffffffffff";
     let valid = [
         ("GET", "health/service/web?tag=blue&passing&dc=dc1".to_owned(), ""),
@@ -148,6 +149,9 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
         ("DELETE", "kv/a/b?cas=4".to_owned(), ""),
         ("PUT", "session/create".to_owned(), settings),
         ("PUT", format!("session/renew/{session}"), ""),
+        ("PUT", "agent/service/register".to_owned(), service),
+        ("PUT", "agent/check/update/service:a".to_owned(), r#"{"Status":"warning","Output":"ä"}"#),
+        ("GET", "agent/health/service/name//a".to_owned(), ""),
         ("GET", format!("session/info/{session}"), ""),
     ];
     let (mut random, mut statuses) = (StdRng::seed_from_u64(8_500), BTreeSet::new());

@@ -256,7 +256,13 @@ fn callers_do_not_write_under_the_certificate_of_the_agent() {
     let agent =
         Agent::start(&[], &["--endpoints", &url, "--tls-roots", &ca, "--tls-cert", &own.cert, "--tls-key", &own.key]);
     agent.wait_current(true);
-    for call in ["PUT /v1/kv/a", "PUT /v1/kv/a?token=any", "GET /v1/kv/?recurse", "PUT /v1/session/create"] {
+    for call in [
+        "PUT /v1/kv/a",
+        "PUT /v1/kv/a?token=any",
+        "GET /v1/kv/?recurse",
+        "PUT /v1/session/create",
+        "PUT /v1/agent/maintenance?enable",
+    ] {
         assert_error(&agent.call(call, ""), 403, "--credentials");
     }
 }

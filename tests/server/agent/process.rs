@@ -19,8 +19,9 @@ fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
     let (_nodes, agent) = node_and_agent(&["--allow-host", "agent.example.com"]);
     let (large, binary) = ("x".repeat(17_000), "\0".repeat(13_000));
     for (call, body, status, text) in [
-        ("PUT /v1/agent/service/register", "{}", 501, "quorate run --check"),
+        ("PUT /v1/agent/service/register", "{}", 400, "Missing service name"),
         ("PUT /v1/catalog/register", "{}", 501, "quorate run --check"),
+        ("GET /v1/agent/service/deregister/a", "", 405, "PUT"),
         ("PUT /v1/txn", "[]", 501, "?cas="),
         ("GET /v1/session/list", "", 501, "quorate lease list"),
         ("GET /v1/event/list", "", 501, "GET \"/v1/event/list\""),
@@ -28,7 +29,7 @@ fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
         ("GET /v1/catalog/services?node-meta=rack:b2", "", 400, "\"node-meta\""),
         ("GET /v1/catalog/services?tag=blue", "", 400, "\"tag\""),
         ("GET /v1/catalog/services?dc=dc2", "", 400, "--datacenter"),
-        ("GET /v1/catalog/services?consistent", "", 400, "copy"),
+        ("GET /v1/catalog/services?consistent&cached", "", 400, "conflicting"),
         ("GET /v1/catalog/services?index=1&wait=5", "", 400, "duration"),
         ("GET /v1/kv/a?ns=team", "", 400, "\"ns\""),
         ("GET /v1/kv/a?stale&consistent", "", 400, "conflicting"),
@@ -49,6 +50,14 @@ fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
         assert_error(&agent.call(call, body), status, text);
     }
     assert_eq!(agent.value("a"), None);
+    for (call, status, location) in [
+        ("GET /v1/kv//a/b%20c?raw", 301, "/v1/kv/a/b%20c?raw"),
+        ("PUT /v1/kv/a/./b/..//", 307, "/v1/kv/a/"),
+        ("GET //evil.example.com", 301, "/evil.example.com"),
+    ] {
+        let response = agent.call(call, "");
+        assert_eq!((response.status, response.header("Location")), (status, Some(location)));
+    }
     let with = |header: &str| agent.send("GET /v1/catalog/services", &format!("{header}\r\n"), b"").answer();
     assert_error(&with("X-Consul-Namespace: team"), 400, "X-Consul-Namespace");
     assert_error(&with("Host: evil.example.com:8500"), 403, "--allow-host evil.example.com");

@@ -59,6 +59,7 @@ impl Agent {
     pub fn spawn(command: &mut Command) -> Self {
         let dir = temporary();
         let log = dir.path().join("log");
+        command.env("XDG_STATE_HOME", dir.path());
         let mut child = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -124,6 +125,18 @@ impl Agent {
         let answer = self.call(call, body);
         assert_eq!(answer.status, 200, "{call}: {}", answer.body);
         answer.json().as_bool().unwrap()
+    }
+
+    /// Sends a PUT below `/v1/agent/` that has to succeed.
+    #[track_caller]
+    pub fn put(&self, path: &str, body: &Value) {
+        let response = self.call(&format!("PUT /v1/agent/{path}"), &body.to_string());
+        assert_eq!((response.status, response.body.as_str()), (200, ""), "{path}");
+    }
+
+    /// Returns the status of a check that is registered with this agent.
+    pub fn check_status(&self, id: &str) -> Value {
+        self.get("/v1/agent/checks").json()[id]["Status"].take()
     }
 
     /// Returns the value of a key, unless the key is absent.
@@ -306,6 +319,16 @@ pub fn join(port: u16, mode: &str, group: &str, members: &[&str], tags: &[&str])
 #[track_caller]
 pub fn leave(port: u16, mode: &str, group: &str, member: &str) {
     at_server(port, "DELETE", &format!("{mode}/groups/{group}/members/{member}"), &Value::Null);
+}
+
+/// Returns the body that registers an instance of `web` at 10.0.0.1, with further fields.
+pub fn web(id: &str, port: u16, mut fields: Value) -> Value {
+    for (name, value) in
+        [("Name", json!("web")), ("ID", json!(id)), ("Address", json!("10.0.0.1")), ("Port", json!(port))]
+    {
+        fields.as_object_mut().unwrap().entry(name).or_insert(value);
+    }
+    fields
 }
 
 /// A token, and its line for the file of a server.

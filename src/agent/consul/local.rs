@@ -1,0 +1,176 @@
+//! The agent's own lists of services and checks. Unlike the catalog, they include the services that
+//! are critical, and a caller sees only those that its access token may read.
+
+use hyper::header::HeaderValue;
+use serde_json::{Value, json};
+
+use super::api::{ConsulApi, hash};
+use super::request::ConsulRequest;
+use super::response::{ApiError, HttpResponse, plain, typed};
+use super::shapes::{Shapes, agent_service};
+use crate::health::HealthStatus;
+use crate::registrations::{LocalCheck, LocalRegistration, RegistrationError, RegistrationTable, Requester};
+
+/// The services whose health is requested.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum HealthSelector<'a> {
+    Id(&'a str),
+    Name(&'a str),
+}
+
+pub(super) async fn services(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+    request.allow(&[])?;
+    let requester = reader(api, request).await;
+    respond(api, request, 200, |table| {
+        table.readable(&requester).filter_map(|row| Some((row.service_id()?, show_service(api, row)?))).collect()
+    })
+    .await
+}
+
+pub(super) async fn checks(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+    request.allow(&[])?;
+    let requester = reader(api, request).await;
+    respond(api, request, 200, |table| table.readable(&requester).flat_map(|row| show_checks(api, row)).collect()).await
+}
+
+/// Returns one service. With `?hash` the request blocks while the service has that hash.
+pub(super) async fn service(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+    request.allow(&["hash", "wait"])?;
+    let deadline = request.wait_deadline()?;
+    let requester = reader(api, request).await;
+    let find = |table: &RegistrationTable| {
+        let mut service = show_service(api, table.readable(&requester).find(|row| row.service_id() == Some(id))?)?;
+        let content_hash = hash(service.to_string());
+        service["ContentHash"] = content_hash.to_string().into();
+        Some((content_hash, service))
+    };
+
+    let known = request.get("hash").and_then(|known| known.parse().ok());
+    let mut changes = api.registrar.changes();
+    let changed = async {
+        while api.registrar.read(find).is_some_and(|(content_hash, _)| Some(content_hash) == known) {
+            let _ = changes.changed().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = changed => {}
+        () = request.wait_out(deadline) => {}
+    }
+
+    let found = api.registrar.read(find);
+    let (content_hash, service) = found.ok_or_else(|| RegistrationError::UnknownService(id.to_owned()))?;
+    let mut response = request.json(&service);
+    response.headers_mut().insert("x-consul-contenthash", content_hash.into());
+    Ok(response)
+}
+
+/// Returns the worst status of the selected services, also as the status code of the response.
+pub(super) async fn health(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    selector: HealthSelector<'_>,
+) -> Result<HttpResponse, ApiError> {
+    request.allow(&["format"])?;
+    let requester = reader(api, request).await;
+    let (code, reason) = api.registrar.read(|table| match &select(table, &requester, selector)[..] {
+        [] => (404, "no such service is registered with this agent"),
+        selected => aggregate(&selected.concat()),
+    });
+
+    let describe = |table: &RegistrationTable| {
+        let mut entries = select(table, &requester, selector).into_iter().map(|rows| health_entry(api, &rows));
+        let absent = json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null });
+        match selector {
+            HealthSelector::Id(_) => entries.next().unwrap_or(absent),
+            HealthSelector::Name(_) => entries.collect(),
+        }
+    };
+    let mut response = match request.get("format") == Some("text") || request.prefers_text {
+        true => plain(code, "text/plain", reason),
+        false => respond(api, request, code, describe).await?,
+    };
+    response.headers_mut().insert("x-consul-reason", HeaderValue::from_static(reason));
+    Ok(response)
+}
+
+/// Returns each selected service, followed by the checks of the machine.
+fn select<'a>(
+    table: &'a RegistrationTable,
+    requester: &'a Requester,
+    selector: HealthSelector<'_>,
+) -> Vec<Vec<&'a LocalRegistration>> {
+    let of_node = table.readable(requester).filter(|row| row.service.is_none()).collect::<Vec<_>>();
+    let selected = table.readable(requester).filter(|row| match (selector, &row.service) {
+        (HealthSelector::Id(id), Some(service)) => service.id == id,
+        (HealthSelector::Name(name), Some(service)) => service.name.as_str() == name,
+        (_, None) => false,
+    });
+    selected.map(|row| [&[row], &of_node[..]].concat()).collect()
+}
+
+/// Returns the status code and the name of the worst status.
+fn aggregate(rows: &[&LocalRegistration]) -> (u16, &'static str) {
+    let checks = || rows.iter().flat_map(|row| &row.checks);
+    match checks().map(|check| check.status).max().unwrap_or(HealthStatus::Passing) {
+        _ if checks().any(LocalCheck::is_maintenance) => (503, "maintenance"),
+        status @ HealthStatus::Passing => (200, status.as_str()),
+        status @ HealthStatus::Warning => (429, status.as_str()),
+        status @ HealthStatus::Critical => (503, status.as_str()),
+    }
+}
+
+fn health_entry(api: &ConsulApi, rows: &[&LocalRegistration]) -> Value {
+    let checks = rows.iter().flat_map(|row| show_checks(api, row)).map(|(_, mut check)| {
+        // Consul sends an empty definition here. A real one could reveal a password.
+        check["Definition"] = json!({
+            "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s",
+            "HTTP": "", "Header": null, "Method": "", "Body": "", "TLSSkipVerify": false, "TCP": "",
+        });
+        check
+    });
+    json!({
+        "AggregatedStatus": aggregate(rows).1,
+        "Service": show_service(api, rows[0]),
+        "Checks": checks.collect::<Value>(),
+    })
+}
+
+fn show_service(api: &ConsulApi, row: &LocalRegistration) -> Option<Value> {
+    let service = row.service.as_ref()?;
+    Some(agent_service((service.name.as_str(), &service.instance(&api.config)?)))
+}
+
+/// Returns the checks of a registration, each with its id.
+fn show_checks<'a>(api: &ConsulApi, row: &'a LocalRegistration) -> Vec<(&'a str, Value)> {
+    let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index: 0 };
+    let instance = row.service.as_ref().and_then(|service| service.instance(&api.config));
+    let named = row.service.as_ref().map(|service| service.name.as_str()).zip(instance.as_ref());
+    let show = |check: &'a LocalCheck| {
+        let mut shown = shapes.check(&api.config.node_name, &check.summary(row.service.is_none()), named);
+        shown["Output"] = check.output.as_str().into();
+        (check.id(), shown)
+    };
+    row.checks.iter().map(show).collect()
+}
+
+/// Returns the caller, with its rights if they matter. Without them it sees its own registrations.
+async fn reader(api: &ConsulApi, request: &ConsulRequest) -> Requester {
+    let unverified = Requester::unverified(&request.token);
+    match api.registrar.read(|table| table.has_unreadable(&unverified)) {
+        true => api.verify(&request.token).await.unwrap_or(unverified),
+        false => unverified,
+    }
+}
+
+async fn respond(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    code: u16,
+    describe: impl Fn(&RegistrationTable) -> Value,
+) -> Result<HttpResponse, ApiError> {
+    api.respond_within_budget(request, |writer| {
+        Ok(writer.value(&api.registrar.read(&describe)).map(|body| typed(code, "application/json", body)))
+    })
+    .await
+}

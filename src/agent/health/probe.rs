@@ -1,0 +1,177 @@
+//! HTTP and TCP probes. Each one opens a new connection, because a server that accepts no more
+//! connections is not healthy.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use bytes::Bytes;
+use data_encoding::BASE64;
+use http_body_util::Full;
+use hyper::header::{ACCEPT, AUTHORIZATION, CONNECTION, HeaderValue, LOCATION, USER_AGENT};
+use hyper::{Request, StatusCode};
+use quorate_api::host::split_address;
+use quorate_api::path::unquote;
+use quorate_client::{Access, Caller};
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use url::{Position, Url};
+
+use super::status::HealthStatus;
+
+const REDIRECTS_MAX: usize = 10;
+
+/// The CA certificates of this machine. `SSL_CERT_FILE` chooses another file.
+static SYSTEM_ROOTS: LazyLock<Result<Access, String>> = LazyLock::new(|| {
+    let advice = "start the agent with SSL_CERT_FILE, or set TLSSkipVerify";
+    let file = openssl_probe::probe().cert_file.ok_or(format!("this machine has no CA certificates: {advice}"))?;
+    let roots = std::fs::read(&file).map_err(|why| format!("cannot read {}: {why}; {advice}", file.display()))?;
+    Access::default().tls(&roots, None).map_err(|why| format!("{}: {why}; {advice}", file.display()))
+});
+
+/// A way to ask a server whether it is healthy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HealthProbe {
+    /// Passes with a status from 200 to 299. Status 429 is a warning.
+    Http(HttpProbe),
+    /// Passes if this `HOST:PORT` accepts a connection.
+    Tcp(String),
+}
+
+/// The request of an HTTP probe. A user and a password in the URL become basic authentication.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HttpProbe {
+    pub url: String,
+    pub method: String,
+    pub headers: Vec<(String, String)>,
+    pub body: String,
+    pub verifies_certificate: bool,
+    pub redirects: Redirects,
+}
+
+/// The meaning of a status from 300 to 399.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Redirects {
+    Follow,
+    Pass,
+    Fail,
+}
+
+/// The result of one probe.
+#[derive(Clone, Debug)]
+pub struct ProbeResult {
+    pub status: HealthStatus,
+    /// One line for people. It never has the body of a response, or whoever may register a check
+    /// could read every page that the agent can reach.
+    pub output: String,
+}
+
+impl HealthProbe {
+    /// Returns an error that says what to correct if the probe could never be sent.
+    pub fn validate(&self) -> Result<(), String> {
+        match self {
+            Self::Http(probe) => probe.prepare(&probe.parse_url()?).map(drop),
+            Self::Tcp(address) => split_address(address).map(drop).ok_or(format!("{address:?} is not HOST:PORT")),
+        }
+    }
+
+    /// Probes once. The timeout covers name resolution and all redirects.
+    pub async fn run(&self, timeout: Duration) -> ProbeResult {
+        let attempt = async {
+            match self {
+                Self::Http(probe) => {
+                    let code = probe.fetch(timeout).await?;
+                    Ok((probe.judge(code), format!("responded with {}", code.as_u16())))
+                }
+                Self::Tcp(address) => {
+                    TcpStream::connect(address).await.map_err(|why| why.to_string())?;
+                    Ok((HealthStatus::Passing, "accepted a connection".to_owned()))
+                }
+            }
+        };
+        let result = tokio::time::timeout(timeout, attempt).await.unwrap_or(Err("timed out".to_owned()));
+        let (status, outcome) = result.unwrap_or_else(|why| (HealthStatus::Critical, format!("failed: {why}")));
+        ProbeResult { status, output: format!("{} {outcome}", self.target()) }
+    }
+
+    /// Returns the target as a URL without a password.
+    fn target(&self) -> String {
+        match self {
+            Self::Http(probe) => {
+                let shown = |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..]);
+                probe.parse_url().map(shown).unwrap_or_default()
+            }
+            Self::Tcp(address) => format!("tcp://{address}"),
+        }
+    }
+}
+
+impl HttpProbe {
+    fn parse_url(&self) -> Result<Url, String> {
+        let url = Url::parse(&self.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+        url.ok_or_else(|| "expected http://HOST:PORT/PATH or https://HOST:PORT/PATH".to_owned())
+    }
+
+    fn judge(&self, code: StatusCode) -> HealthStatus {
+        match code.as_u16() {
+            200..300 => HealthStatus::Passing,
+            300..400 if self.redirects == Redirects::Pass => HealthStatus::Passing,
+            429 => HealthStatus::Warning,
+            _ => HealthStatus::Critical,
+        }
+    }
+
+    /// Returns the status of the last response.
+    async fn fetch(&self, timeout: Duration) -> Result<StatusCode, String> {
+        let mut probe = self.clone();
+        let mut url = self.parse_url()?;
+        for _ in 0..=REDIRECTS_MAX {
+            let (caller, request) = probe.prepare(&url)?;
+            let head = caller.head_of(request, timeout).await.map_err(|why| why.to_string())?;
+            let follows = head.status.is_redirection() && self.redirects == Redirects::Follow;
+            let location = head.headers.get(LOCATION).and_then(|location| url.join(location.to_str().ok()?).ok());
+            let Some(next) = location.filter(|_| follows) else { return Ok(head.status) };
+
+            if next.host() != url.host() {
+                // The headers may have a secret that is meant for the first host.
+                probe.headers.clear();
+            }
+            if ![StatusCode::TEMPORARY_REDIRECT, StatusCode::PERMANENT_REDIRECT].contains(&head.status) {
+                probe.method = "GET".to_owned();
+                probe.body.clear();
+            }
+            url = next;
+        }
+        Err(format!("more than {REDIRECTS_MAX} redirects"))
+    }
+
+    fn prepare(&self, url: &Url) -> Result<(Caller, Request<Full<Bytes>>), String> {
+        let access = match url.scheme() {
+            "https" if self.verifies_certificate => SYSTEM_ROOTS.clone()?,
+            "https" => Access::default().any_server(None).map_err(|why| why.to_string())?,
+            _ => Access::default(),
+        };
+        let caller =
+            Caller::with_access(&url.origin().ascii_serialization(), &access).map_err(|why| why.to_string())?;
+
+        let path = &url[Position::BeforePath..Position::AfterQuery];
+        let mut builder = Request::builder().method(self.method.as_str()).uri(path);
+        for (name, value) in &self.headers {
+            builder = builder.header(name, value);
+        }
+        let mut request = builder.body(Full::from(self.body.clone())).map_err(|why| why.to_string())?;
+
+        let headers = request.headers_mut();
+        for (name, value) in [(USER_AGENT, "Quorate Health Check"), (ACCEPT, "*/*"), (CONNECTION, "close")] {
+            headers.entry(name).or_insert(HeaderValue::from_static(value));
+        }
+        if !url.username().is_empty() || url.password().is_some() {
+            let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+            let login = unquote(&login).map_err(|why| why.to_string())?;
+            let value = HeaderValue::try_from(format!("Basic {}", BASE64.encode(login.as_bytes())));
+            headers.entry(AUTHORIZATION).or_insert(value.map_err(|why| why.to_string())?);
+        }
+        Ok((caller, request))
+    }
+}

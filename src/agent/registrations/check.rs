@@ -1,0 +1,169 @@
+//! A check of a service or of the whole machine, and its timers.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::catalog::CheckSummary;
+use crate::health::{HealthProbe, HealthStatus, Thresholds};
+
+/// Consul's default limit of a check's output, in bytes.
+pub(crate) const OUTPUT_LEN_MAX: usize = 4_096;
+/// The time by which a saved status may be overdue. It covers the period in which heartbeats are
+/// saved, and a restart that takes as long as the agent's lease lasts.
+const RESTART_GRACE: Duration = Duration::from_secs(15);
+
+/// A check as its caller has defined it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CheckDefinition {
+    pub id: String,
+    pub name: String,
+    pub notes: String,
+    pub kind: CheckKind,
+    pub output_len_max: usize,
+    /// The service is deregistered once the check has been critical for this long.
+    pub deregister_after: Option<Duration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CheckKind {
+    /// The service reports its status, and is critical after this long without a report.
+    Ttl(Duration),
+    Probe {
+        probe: HealthProbe,
+        interval: Duration,
+        timeout: Duration,
+        thresholds: Thresholds,
+    },
+    /// Always critical.
+    Maintenance,
+}
+
+/// A check with its status.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LocalCheck {
+    /// The task that probes is identified by this allocation, so a late result of a check that was
+    /// replaced never counts for its successor.
+    pub definition: Arc<CheckDefinition>,
+    pub status: HealthStatus,
+    pub output: String,
+    /// The time of the last result. Only a restart relies on the wall clock.
+    reported_at: SystemTime,
+    #[serde(skip)]
+    expires_at: Option<Instant>,
+    #[serde(skip, default = "Instant::now")]
+    status_since: Instant,
+}
+
+impl LocalCheck {
+    pub fn new(definition: CheckDefinition, status: HealthStatus) -> Self {
+        let mut check = Self {
+            definition: Arc::new(definition),
+            status,
+            output: String::new(),
+            reported_at: SystemTime::now(),
+            expires_at: None,
+            status_since: Instant::now(),
+        };
+        check.report(status, "");
+        check
+    }
+
+    pub fn id(&self) -> &str {
+        &self.definition.id
+    }
+
+    pub fn is_maintenance(&self) -> bool {
+        self.definition.kind == CheckKind::Maintenance
+    }
+
+    pub fn summary(&self, is_of_node: bool) -> CheckSummary {
+        let CheckDefinition { id, name, notes, kind, .. } = &*self.definition;
+        let kind = match kind {
+            CheckKind::Ttl(_) => "ttl",
+            CheckKind::Probe { probe: HealthProbe::Http(_), .. } => "http",
+            CheckKind::Probe { probe: HealthProbe::Tcp(_), .. } => "tcp",
+            CheckKind::Maintenance => "maintenance",
+        };
+        CheckSummary {
+            id: id.clone(),
+            name: name.clone(),
+            kind: kind.to_owned(),
+            status: self.status,
+            notes: notes.clone(),
+            is_of_node,
+        }
+    }
+
+    /// Takes over the state of the check that this one replaces, which makes registering
+    /// idempotent. A TTL starts again.
+    pub(super) fn inherit(&mut self, old: &Self) {
+        if self.definition == old.definition || old.is_maintenance() {
+            self.definition = old.definition.clone();
+        }
+        self.status = old.status;
+        self.output.clone_from(&old.output);
+    }
+
+    /// Records a heartbeat or the result of a probe. Returns whether the status has changed.
+    pub(super) fn report(&mut self, status: HealthStatus, output: &str) -> bool {
+        self.reported_at = SystemTime::now();
+        if let CheckKind::Ttl(ttl) = self.definition.kind {
+            self.expires_at = Some(Instant::now() + ttl);
+        }
+        self.set(status, output)
+    }
+
+    /// Makes a TTL check critical if its time is up. Returns whether the status has changed.
+    pub(super) fn expire(&mut self, now: Instant) -> bool {
+        if self.expires_at.take_if(|expires_at| *expires_at <= now).is_none() {
+            return false;
+        }
+        let last = match self.output.as_str() {
+            "" => String::new(),
+            output => format!(" (last output before timeout follows): {output}"),
+        };
+        self.set(HealthStatus::Critical, &format!("TTL expired{last}"))
+    }
+
+    /// Returns whether the check has been critical for so long that its service is deregistered.
+    pub(super) fn is_abandoned(&self, now: Instant) -> bool {
+        let is_due = |after| now.duration_since(self.status_since) >= after;
+        self.status == HealthStatus::Critical && self.definition.deregister_after.is_some_and(is_due)
+    }
+
+    /// Starts the time until deregistration again, because the check could not run so far.
+    pub(super) fn begin(&mut self) {
+        self.status_since = Instant::now();
+    }
+
+    /// Resumes a check that was read from the file. A recent status is kept, so that a restart of
+    /// the agent causes no gap. An old one is dropped, so that a reboot lists no dead service.
+    pub(super) fn resume(&mut self) {
+        let age = self.reported_at.elapsed().unwrap_or_default();
+        let validity = match self.definition.kind {
+            _ if self.status == HealthStatus::Critical => return,
+            CheckKind::Ttl(ttl) => ttl,
+            CheckKind::Probe { interval, .. } => interval,
+            CheckKind::Maintenance => return,
+        };
+        match (validity.saturating_add(RESTART_GRACE).checked_sub(age), &self.definition.kind) {
+            (Some(left), CheckKind::Ttl(ttl)) => self.expires_at = Instant::now().checked_add(left.min(*ttl)),
+            (Some(_), _) => {}
+            (None, _) => _ = self.set(HealthStatus::Critical, "There has been no result since the agent started"),
+        }
+    }
+
+    fn set(&mut self, status: HealthStatus, output: &str) -> bool {
+        self.output = output[..output.floor_char_boundary(self.definition.output_len_max)].to_owned();
+        let has_changed = std::mem::replace(&mut self.status, status) != status;
+        if has_changed {
+            self.status_since = Instant::now();
+            tracing::info!(output = ?self.output, "the check {:?} is {}", self.id(), status.as_str());
+        }
+        has_changed
+    }
+}

@@ -1,0 +1,116 @@
+//! The file of registrations. It has access tokens, so only its owner may read it.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::registration::LocalRegistration;
+
+/// The content of the file. An agent rejects a format that it does not know.
+#[derive(Debug, Serialize, Deserialize)]
+enum SavedRegistrations {
+    #[serde(rename = "registrations_v1")]
+    V1(Vec<LocalRegistration>),
+}
+
+/// The file of one agent.
+///
+/// Always true:
+/// - After a crash or a power failure the file has one complete version, because each version is
+///   written to another file, synced, and then renamed.
+/// - The file is read and written only under a lock, so two agents never share it.
+#[derive(Debug)]
+pub(crate) struct RegistrationFile {
+    path: PathBuf,
+    lock: Option<File>,
+}
+
+impl RegistrationFile {
+    /// Opens the chosen file, or else the default file of the Consul port, and reads it. An agent
+    /// that has neither needs no writable directory until something registers.
+    pub fn open(chosen: Option<&Path>, port: SocketAddr) -> Result<(Self, Vec<LocalRegistration>), String> {
+        let mut file = Self { path: chosen.map_or_else(|| default_path(port), Path::to_owned), lock: None };
+        if chosen.is_none() && !file.path.exists() {
+            return Ok((file, Vec::new()));
+        }
+        match file.read() {
+            Ok(rows) => Ok((file, rows)),
+            Err(why) => Err(format!("cannot use {} for registrations: {why}", file.path.display())),
+        }
+    }
+
+    /// Replaces the content durably. Blocks the thread.
+    pub(super) fn save(&mut self, rows: Vec<LocalRegistration>) -> Result<(), String> {
+        self.write(rows).map_err(|why| format!("cannot save the registrations in {}: {why}", self.path.display()))
+    }
+
+    fn read(&mut self) -> io::Result<Vec<LocalRegistration>> {
+        self.lock()?;
+        let bytes = match fs::read(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            result => result?,
+        };
+        if bytes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let SavedRegistrations::V1(rows) = serde_json::from_slice(&bytes).map_err(|why| {
+            io::Error::other(format!(
+                "it is damaged, or from a later release ({why}). Move it away and restart the services of this \
+                 machine, so that they register again"
+            ))
+        })?;
+        Ok(rows)
+    }
+
+    fn write(&mut self, rows: Vec<LocalRegistration>) -> io::Result<()> {
+        self.lock()?;
+        let new = self.path.with_added_extension("new");
+        // A file that is left over might have other permissions, or be somebody's symbolic link.
+        let _ = fs::remove_file(&new);
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
+        file.write_all(&serde_json::to_vec(&SavedRegistrations::V1(rows))?)?;
+        file.sync_all()?;
+        fs::rename(&new, &self.path)?;
+        File::open(parent(&self.path))?.sync_all()
+    }
+
+    fn lock(&mut self) -> io::Result<()> {
+        if self.lock.is_some() {
+            return Ok(());
+        }
+        // The rename would replace a device such as /dev/null.
+        if self.path.exists() && !self.path.is_file() {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        create_directory(parent(&self.path))?;
+        let path = self.path.with_added_extension("lock");
+        let lock = File::options().append(true).create(true).mode(0o600).open(path)?;
+        lock.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => io::Error::other("another agent is using it"),
+            TryLockError::Error(error) => error,
+        })?;
+        self.lock = Some(lock);
+        Ok(())
+    }
+}
+
+fn default_path(port: SocketAddr) -> PathBuf {
+    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let state = state.unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".local/state"));
+    state.join(format!("quorate/agent-{}-{}.json", port.ip(), port.port()))
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Creates a directory and its missing ancestors, so that they survive a power failure.
+fn create_directory(path: &Path) -> io::Result<()> {
+    let missing = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect::<Vec<_>>();
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    missing.into_iter().try_for_each(|created| File::open(parent(created))?.sync_all())
+}

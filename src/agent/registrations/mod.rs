@@ -1,0 +1,23 @@
+//! The services and checks that are registered on this machine (protocol G6 and G7).
+//!
+//! - [`check`], [`registration`]: a check, and a service with its checks
+//! - [`permissions`]: what the servers say about an access token
+//! - [`table`]: all registrations, and the rules for changing them. It does no I/O
+//! - [`mod@file`]: the table on disk
+//! - [`publisher`]: the memberships of one access token, under one lease
+//! - [`registrar`]: the table as requests share it, and the tasks that act on it
+
+mod check;
+mod file;
+mod permissions;
+mod publisher;
+mod registrar;
+mod registration;
+mod table;
+
+pub(crate) use self::check::{CheckDefinition, CheckKind, LocalCheck, OUTPUT_LEN_MAX};
+pub(crate) use self::file::RegistrationFile;
+pub(crate) use self::permissions::{RegistrationError, Requester};
+pub(crate) use self::registrar::Registrar;
+pub(crate) use self::registration::{LocalRegistration, ServiceDefinition};
+pub(crate) use self::table::RegistrationTable;

@@ -1,0 +1,103 @@
+//! The rights of a caller, and the reasons why its request can fail (protocol G7).
+
+use quorate_api::{Code, CredentialBody, IdentError};
+use quorate_client::{AccessToken, Call, Cause, Client};
+
+use super::registration::LocalRegistration;
+use crate::config::Config;
+
+/// The reason why a registration was not changed, or not saved.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum RegistrationError {
+    #[error("{0}")]
+    Forbidden(String),
+    #[error(
+        "not applied: another access token has registered {0:?}, and no server can confirm the rights of this one. \
+         Use that access token, or try again later"
+    )]
+    Unverified(String),
+    #[error("unknown service ID {0:?}: register the service with this agent first")]
+    UnknownService(String),
+    #[error("unknown check ID {0:?}: register the check with this agent first")]
+    UnknownCheck(String),
+    #[error("CheckID {0:?} does not have associated TTL: only the status of a TTL check can be set")]
+    NotTtl(String),
+    #[error("the service does not fit into a member of a group, because {0}. Shorten its tags, meta or checks")]
+    TooLarge(#[from] IdentError),
+    #[error("not applied: this access token has no room for more registrations. Deregister some, or raise --memory")]
+    Full,
+    #[error("not applied: too many registrations are waiting for a server. Try again when one is reachable")]
+    TooManyProvisional,
+    #[error("{0}; correct that, or start the agent with another file in --registrations")]
+    Unsaved(String),
+}
+
+/// The sender of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Requester {
+    pub token: AccessToken,
+    /// None if no server was asked, or if none has responded.
+    pub rights: Option<CredentialBody>,
+}
+
+impl Requester {
+    pub fn unverified(token: &AccessToken) -> Self {
+        Self { token: token.clone(), rights: None }
+    }
+
+    /// Asks the servers for the rights of an access token. Fails only if they reject it.
+    pub async fn verify(client: &Client, config: &Config, token: &AccessToken) -> Result<Self, RegistrationError> {
+        match client.asking_once().call(Call::credential().with_token(token)).await {
+            Ok(rights) if rights.name.is_none() && config.has_certificate => Err(RegistrationError::Forbidden(
+                "the servers ask for no access token, so every caller would write under the agent's certificate. \
+                 Start the servers with --credentials"
+                    .to_owned(),
+            )),
+            Ok(rights) => Ok(Self { token: token.clone(), rights: Some(rights) }),
+            Err(error) => match error.cause() {
+                Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
+                    Err(RegistrationError::Forbidden(detail.trim_end_matches('.').to_owned()))
+                }
+                Some(_) | None => Ok(Self::unverified(token)),
+            },
+        }
+    }
+
+    pub(super) fn owns(&self, registration: &LocalRegistration) -> bool {
+        registration.token == self.token
+    }
+
+    /// Returns whether the registration exists as far as this caller is concerned.
+    pub(super) fn knows(&self, registration: &LocalRegistration) -> bool {
+        !registration.is_provisional || self.owns(registration)
+    }
+
+    pub(super) fn may_read(&self, registration: &LocalRegistration) -> bool {
+        let is_covered = self.rights.as_ref().is_some_and(|rights| covers(&rights.read, registration));
+        // A check of the machine is part of the health of everybody's services.
+        self.owns(registration) || (self.knows(registration) && (is_covered || registration.service.is_none()))
+    }
+
+    /// Fails unless the caller owns the registration, or may write its scope.
+    pub(super) fn check_change(&self, registration: &LocalRegistration) -> Result<(), RegistrationError> {
+        if self.owns(registration) { Ok(()) } else { self.check_write(registration) }
+    }
+
+    /// Fails unless a server has confirmed that the caller may write the registration's scope.
+    pub(super) fn check_write(&self, registration: &LocalRegistration) -> Result<(), RegistrationError> {
+        let Some(rights) = &self.rights else {
+            return Err(RegistrationError::Unverified(registration.label().to_owned()));
+        };
+        if covers(&rights.write, registration) {
+            return Ok(());
+        }
+        Err(RegistrationError::Forbidden(match registration.scope() {
+            "" => "a check of the whole machine needs a credential that may write everything".to_owned(),
+            group => format!("this credential may not write {group:?}"),
+        }))
+    }
+}
+
+fn covers(prefixes: &[String], registration: &LocalRegistration) -> bool {
+    prefixes.iter().any(|prefix| registration.scope().starts_with(prefix.as_str()))
+}

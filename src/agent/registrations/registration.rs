@@ -1,0 +1,159 @@
+//! One registration, and the member that stands for it in the registry.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_api::{Group, IdentError, Member, Meta};
+use quorate_client::AccessToken;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::json;
+
+use super::check::{CheckKind, LocalCheck, OUTPUT_LEN_MAX};
+use crate::catalog::{CheckSummary, Host, Instance, InstanceDetails, TaggedAddress, Weights};
+use crate::config::Config;
+use crate::health::HealthStatus;
+
+/// The memory of a registration apart from its text, with room for a maintenance check.
+const REGISTRATION_BYTES: usize = 6 * 1024;
+/// The memory of a probe's task and connection.
+const PROBE_BYTES: usize = 32 * 1024;
+/// The memory for each byte of a definition, which is parsed, published and saved.
+const TEXT_FACTOR: usize = 16;
+
+/// The group and the member of an instance.
+pub(super) type InstanceKey = (Group, Member);
+
+/// A service as its caller has defined it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServiceDefinition {
+    pub id: String,
+    pub name: Group,
+    pub host: Host,
+    /// False if the caller gave no address, so that `host` is the one that the agent advertises.
+    pub has_address: bool,
+    pub port: u16,
+    pub tags: Vec<String>,
+    pub meta: BTreeMap<String, String>,
+    pub tagged_addresses: BTreeMap<String, TaggedAddress>,
+    pub weights: Weights,
+    pub enable_tag_override: bool,
+}
+
+impl ServiceDefinition {
+    pub(super) fn key(&self) -> Result<InstanceKey, IdentError> {
+        let member = match &self.host {
+            Host::Ip(ip) => SocketAddr::new(*ip, self.port).to_string(),
+            Host::Name(name) => format!("{name}:{}", self.port),
+        };
+        Ok((self.name.clone(), member.parse()?))
+    }
+
+    /// Returns the meta of the member. Tags and service meta are where `quorate run --meta` has
+    /// them, so `http_sd` and our clients need to know nothing about registrations.
+    pub(super) fn member_meta(&self, config: &Config, checks: Vec<CheckSummary>) -> Result<Meta, IdentError> {
+        let mut meta = json!(self.meta);
+        meta["tags"] = json!(self.tags);
+        meta[InstanceDetails::KEY] = json!(InstanceDetails {
+            id: self.id.clone(),
+            node: config.node_name.clone(),
+            node_address: config.advertise.clone(),
+            has_address: self.has_address,
+            weights: self.weights,
+            tagged_addresses: self.tagged_addresses.clone(),
+            enable_tag_override: self.enable_tag_override,
+            meta_tags: self.meta.get("tags").cloned(),
+            checks,
+        });
+        meta.to_string().parse()
+    }
+
+    /// Returns the service as the catalog would have it, without checks.
+    pub fn instance(&self, config: &Config) -> Option<Instance> {
+        Instance::parse(&self.key().ok()?.1, &self.member_meta(config, Vec::new()).ok()?)
+    }
+}
+
+/// A service with its checks, or one check of the whole machine.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LocalRegistration {
+    pub service: Option<Arc<ServiceDefinition>>,
+    pub checks: Vec<LocalCheck>,
+    #[serde(rename = "access_token", serialize_with = "write_token", deserialize_with = "read_token")]
+    pub(super) token: AccessToken,
+    /// True until a server has confirmed that the access token may write the scope.
+    pub(super) is_provisional: bool,
+    /// The result of [`LocalRegistration::measure`].
+    #[serde(skip)]
+    pub(super) cost: usize,
+}
+
+impl LocalRegistration {
+    pub fn service_id(&self) -> Option<&str> {
+        self.service.as_ref().map(|service| service.id.as_str())
+    }
+
+    /// Returns the key that a caller needs the right for. A check of the machine affects every
+    /// service, so it needs the right for the empty prefix.
+    pub(super) fn scope(&self) -> &str {
+        self.service.as_ref().map_or("", |service| service.name.as_str())
+    }
+
+    /// Returns the id of the service, or of the machine's check, for messages.
+    pub(super) fn label(&self) -> &str {
+        self.service_id().or(self.checks.first().map(LocalCheck::id)).unwrap_or_default()
+    }
+
+    pub(super) fn check(&self, id: &str) -> Option<&LocalCheck> {
+        self.checks.iter().find(|check| check.id() == id)
+    }
+
+    pub(super) fn is_critical(&self) -> bool {
+        self.checks.iter().any(|check| check.status == HealthStatus::Critical)
+    }
+
+    /// Returns whether both are registrations of the same service or of the same machine check.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.service.is_some() == other.service.is_some() && self.label() == other.label()
+    }
+
+    /// Returns whether both have the same service id, or a check id in common.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        self.is_same(other) || self.checks.iter().any(|check| other.check(check.id()).is_some())
+    }
+
+    /// Adds a check. A check with the same id is replaced.
+    pub(super) fn add_check(&mut self, check: LocalCheck) {
+        match self.checks.iter_mut().find(|old| old.id() == check.id()) {
+            Some(old) => *old = check,
+            None => self.checks.push(check),
+        }
+    }
+
+    /// Estimates the memory that the registration needs, in bytes.
+    pub(super) fn measure(&mut self) {
+        let of_check = |check: &LocalCheck| match check.definition.kind {
+            CheckKind::Ttl(_) => text_cost(&check.definition) + OUTPUT_LEN_MAX,
+            CheckKind::Probe { .. } => text_cost(&check.definition) + PROBE_BYTES,
+            // An operator must be able to drain a service of an agent that is full.
+            CheckKind::Maintenance => 0,
+        };
+        let of_service = self.service.as_ref().map_or(0, |service| REGISTRATION_BYTES + text_cost(service));
+        self.cost = of_service + self.checks.iter().map(of_check).sum::<usize>();
+    }
+}
+
+fn text_cost(definition: &impl Serialize) -> usize {
+    TEXT_FACTOR * json!(definition).to_string().len()
+}
+
+fn write_token<S: Serializer>(token: &AccessToken, serializer: S) -> Result<S::Ok, S::Error> {
+    token.expose().serialize(serializer)
+}
+
+fn read_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AccessToken, D::Error> {
+    match Option::<String>::deserialize(deserializer)? {
+        Some(text) => AccessToken::new(&text).map_err(serde::de::Error::custom),
+        None => Ok(AccessToken::default()),
+    }
+}

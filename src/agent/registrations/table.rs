@@ -1,0 +1,373 @@
+//! All registrations of this machine, and the rules for changing them (protocol G6 and G7).
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use quorate_api::{IdentError, Meta};
+use quorate_client::AccessToken;
+use tokio::time::Instant;
+
+use super::check::{CheckDefinition, CheckKind, LocalCheck};
+use super::permissions::{RegistrationError, Requester};
+use super::registration::{InstanceKey, LocalRegistration, ServiceDefinition};
+use crate::budget::AgentBudget;
+use crate::config::Config;
+use crate::health::HealthStatus;
+
+/// Maximum number of provisional registrations. Anybody can make them, with any access token.
+const PROVISIONAL_MAX: usize = 256;
+/// The memory of the lease and the connections of one access token.
+const TOKEN_BYTES: usize = 128 * 1024;
+
+/// The members that should be in the registry, each with its access token and its meta.
+pub(super) type WantedMembers = BTreeMap<InstanceKey, (AccessToken, Meta)>;
+
+/// The registrations, oldest first.
+///
+/// Always true:
+/// - Service ids and check ids are unique among the registrations that one caller knows. Only the
+///   provisional registrations of different access tokens can overlap, so that a made-up access
+///   token cannot occupy an id during an outage.
+/// - A provisional registration is neither published nor probed.
+/// - A request that fails has changed nothing.
+/// - Every change that has to be saved or published goes through [`RegistrationTable::touch`].
+#[derive(Debug)]
+pub(crate) struct RegistrationTable {
+    config: Config,
+    rows: Vec<LocalRegistration>,
+    /// The instances that the current change affects. None if nothing has changed.
+    touched: Option<BTreeSet<InstanceKey>>,
+}
+
+/// Queries.
+impl RegistrationTable {
+    /// Resumes the registrations that were read from the file.
+    pub(super) fn new(config: Config, mut rows: Vec<LocalRegistration>) -> Self {
+        for row in &mut rows {
+            if let (Some(service), Some(advertised)) = (&mut row.service, &config.advertise)
+                && !service.has_address
+            {
+                Arc::make_mut(service).host = advertised.clone();
+            }
+            row.checks.iter_mut().for_each(LocalCheck::resume);
+            row.measure();
+        }
+        Self { config, rows, touched: None }
+    }
+
+    pub(super) fn rows(&self) -> &[LocalRegistration] {
+        &self.rows
+    }
+
+    pub fn readable<'a>(&'a self, requester: &'a Requester) -> impl Iterator<Item = &'a LocalRegistration> {
+        self.rows.iter().filter(|row| requester.may_read(row))
+    }
+
+    /// Returns whether a caller with more rights could read more.
+    pub fn has_unreadable(&self, requester: &Requester) -> bool {
+        self.authorised().any(|row| !requester.may_read(row))
+    }
+
+    pub(super) fn authorised(&self) -> impl Iterator<Item = &LocalRegistration> {
+        self.rows.iter().filter(|row| !row.is_provisional)
+    }
+
+    pub(super) fn provisional(&self) -> impl Iterator<Item = &LocalRegistration> {
+        self.rows.iter().filter(|row| row.is_provisional)
+    }
+
+    /// Returns the selected members that should be in the registry. Of several healthy services
+    /// with the same name and address, the newest one provides the meta.
+    pub(super) fn wanted(&self, is_selected: impl Fn(&InstanceKey) -> bool) -> WantedMembers {
+        let of_node = self.node_rows();
+        let mut wanted = WantedMembers::new();
+        if of_node.iter().any(|row| row.is_critical()) {
+            return wanted;
+        }
+        for row in self.authorised().filter(|row| !row.is_critical()) {
+            let Some(service) = &row.service else { continue };
+            let Some(key) = service.key().ok().filter(&is_selected) else { continue };
+            match self.member_meta(service, row, &of_node) {
+                Ok(meta) => _ = wanted.insert(key, (row.token.clone(), meta)),
+                Err(why) => tracing::warn!("{:?} is not listed: {}", service.id, RegistrationError::from(why)),
+            }
+        }
+        wanted
+    }
+
+    fn node_rows(&self) -> Vec<&LocalRegistration> {
+        self.authorised().filter(|row| row.service.is_none()).collect()
+    }
+
+    fn member_meta(
+        &self,
+        service: &ServiceDefinition,
+        row: &LocalRegistration,
+        of_node: &[&LocalRegistration],
+    ) -> Result<Meta, IdentError> {
+        let mut summaries = Vec::new();
+        for row in of_node.iter().chain([&row]) {
+            let checks = row.checks.iter().filter(|check| !check.is_maintenance());
+            summaries.extend(checks.map(|check| check.summary(row.service.is_none())));
+        }
+        service.member_meta(&self.config, summaries)
+    }
+
+    /// Returns the index of a registration that the caller is about to change.
+    fn find(
+        &self,
+        requester: &Requester,
+        is_sought: impl Fn(&LocalRegistration) -> bool,
+    ) -> Result<Option<usize>, RegistrationError> {
+        let index = self.rows.iter().position(|row| is_sought(row) && requester.knows(row));
+        index.map(|index| requester.check_change(&self.rows[index]).map(|()| index)).transpose()
+    }
+
+    /// Returns the index of a service that the caller is about to change, and that has to exist.
+    pub fn find_service(&self, requester: &Requester, id: &str) -> Result<usize, RegistrationError> {
+        let index = self.find(requester, |row| row.service_id() == Some(id))?;
+        index.ok_or_else(|| RegistrationError::UnknownService(id.to_owned()))
+    }
+}
+
+/// Changes that callers request.
+impl RegistrationTable {
+    /// Registers or updates a service. Its other checks stay, unless `replaces_checks` is set.
+    pub fn register_service(
+        &mut self,
+        requester: &Requester,
+        service: ServiceDefinition,
+        checks: Vec<LocalCheck>,
+        replaces_checks: bool,
+    ) -> Result<(), RegistrationError> {
+        let old = self.find(requester, |row| row.service_id() == Some(&service.id))?;
+        let mut row = self.new_row(requester, Some(service))?;
+        if let Some(old) = old.filter(|_| !replaces_checks) {
+            row.checks.clone_from(&self.rows[old].checks);
+        }
+        checks.into_iter().for_each(|check| row.add_check(check));
+        self.install(requester, row)
+    }
+
+    /// Adds a check to a service, or to the machine.
+    pub fn register_check(
+        &mut self,
+        requester: &Requester,
+        service_id: Option<&str>,
+        check: LocalCheck,
+    ) -> Result<(), RegistrationError> {
+        let mut row = match service_id {
+            Some(id) => self.rows[self.find_service(requester, id)?].clone(),
+            None => self.new_row(requester, None)?,
+        };
+        row.add_check(check);
+        self.install(requester, row)
+    }
+
+    /// Removes a service with its checks, if it exists.
+    pub fn deregister_service(&mut self, requester: &Requester, id: &str) -> Result<(), RegistrationError> {
+        if let Some(index) = self.find(requester, |row| row.service_id() == Some(id))? {
+            self.remove(index, "at a caller's request");
+        }
+        Ok(())
+    }
+
+    /// Removes a check, if it exists.
+    pub fn deregister_check(&mut self, requester: &Requester, id: &str) -> Result<(), RegistrationError> {
+        if let Some(index) = self.find(requester, |row| row.check(id).is_some())? {
+            self.remove_checks(index, |check| check.id() == id);
+        }
+        Ok(())
+    }
+
+    /// Records the heartbeat of a TTL check.
+    pub fn heartbeat(
+        &mut self,
+        requester: &Requester,
+        id: &str,
+        status: HealthStatus,
+        output: &str,
+    ) -> Result<(), RegistrationError> {
+        let index = self.find(requester, |row| row.check(id).is_some())?;
+        let check = index.and_then(|index| self.rows[index].check(id));
+        let definition = check.ok_or_else(|| RegistrationError::UnknownCheck(id.to_owned()))?.definition.clone();
+        if !matches!(definition.kind, CheckKind::Ttl(_)) {
+            return Err(RegistrationError::NotTtl(id.to_owned()));
+        }
+        self.report(&definition, status, output);
+        Ok(())
+    }
+
+    /// Returns a registration without checks, if the caller may make it.
+    fn new_row(
+        &self,
+        requester: &Requester,
+        service: Option<ServiceDefinition>,
+    ) -> Result<LocalRegistration, RegistrationError> {
+        let token = requester.token.clone();
+        let service = service.map(Arc::new);
+        let mut row = LocalRegistration { service, checks: Vec::new(), token, is_provisional: false, cost: 0 };
+        match requester.rights {
+            Some(_) => requester.check_write(&row)?,
+            // A service that registers again during an outage must not lose its place.
+            None => row.is_provisional = !self.authorised().any(|it| requester.owns(it) && it.scope() == row.scope()),
+        }
+        Ok(row)
+    }
+
+    /// Adds a registration, or replaces its earlier version. As in Consul, it takes over the ids of
+    /// its checks from other registrations.
+    fn install(&mut self, requester: &Requester, mut row: LocalRegistration) -> Result<(), RegistrationError> {
+        let mut overlapping = self.rows.iter().filter(|other| requester.knows(other) && other.overlaps(&row));
+        overlapping.try_for_each(|other| requester.check_change(other))?;
+        let old = self.find(requester, |other| other.is_same(&row))?;
+        row.measure();
+        self.check_room(&row, old)?;
+        self.check_size(&row)?;
+
+        let index = old.unwrap_or(self.rows.len());
+        if old.is_some() {
+            self.touch(index);
+            let old = self.rows.remove(index);
+            for check in &mut row.checks {
+                old.check(check.id()).into_iter().for_each(|old| check.inherit(old));
+            }
+        } else if row.is_provisional {
+            tracing::warn!(id = row.label(), "a registration is not listed until a server has authorised it");
+        } else {
+            tracing::info!("{:?} is registered", row.label());
+        }
+        self.rows.insert(index, row);
+        self.claim_ids(index);
+        Ok(())
+    }
+
+    /// Lets an access token use half of the room that the others leave. All provisional
+    /// registrations count as those of one access token.
+    fn check_room(&self, row: &LocalRegistration, old: Option<usize>) -> Result<(), RegistrationError> {
+        let payer = |row: &LocalRegistration| (!row.is_provisional).then(|| row.token.clone());
+        if old.is_some_and(|old| payer(&self.rows[old]) == payer(row) && row.cost <= self.rows[old].cost) {
+            return Ok(());
+        }
+
+        let others = self.rows.iter().enumerate().filter(|(index, _)| Some(*index) != old).map(|(_, other)| other);
+        let all = others.chain([row]);
+        let own = all.clone().filter(|other| payer(other) == payer(row));
+        let leases = all.clone().filter_map(payer).collect::<HashSet<_>>().len();
+        let needed = all.chain(own.clone()).map(|row| row.cost).sum::<usize>() + leases * TOKEN_BYTES;
+        let is_full = needed > AgentBudget::of(&self.config).registration_bytes;
+        match row.is_provisional {
+            true if is_full || own.count() > PROVISIONAL_MAX => Err(RegistrationError::TooManyProvisional),
+            false if is_full => Err(RegistrationError::Full),
+            true | false => Ok(()),
+        }
+    }
+
+    /// Fails if a member that the registration affects would exceed the limits of the registry.
+    fn check_size(&self, row: &LocalRegistration) -> Result<(), IdentError> {
+        let mut of_node = self.node_rows();
+        let mut affected = vec![row];
+        if row.service.is_none() {
+            of_node.retain(|other| !other.is_same(row));
+            of_node.push(row);
+            affected.extend(self.authorised());
+        }
+        for row in affected {
+            let Some(service) = &row.service else { continue };
+            service.key()?;
+            self.member_meta(service, row, &of_node)?;
+        }
+        Ok(())
+    }
+}
+
+/// Changes that the agent makes by itself.
+impl RegistrationTable {
+    /// Records the status of a check, unless the check has been replaced or removed.
+    pub(super) fn report(&mut self, definition: &Arc<CheckDefinition>, status: HealthStatus, output: &str) {
+        self.update_checks(|check| Arc::ptr_eq(&check.definition, definition) && check.report(status, output));
+    }
+
+    /// Expires TTL checks, and deregisters the services that have been critical for too long.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.update_checks(|check| check.expire(now));
+        for index in (0..self.rows.len()).rev() {
+            let row = &self.rows[index];
+            if row.service.is_some() && !row.is_provisional && row.checks.iter().any(|it| it.is_abandoned(now)) {
+                self.remove(index, "because it was critical for longer than its DeregisterCriticalServiceAfter");
+            }
+        }
+    }
+
+    /// Confirms or drops the provisional registrations of an access token, by a server's verdict.
+    pub(super) fn authorise(&mut self, token: &AccessToken, verdict: &Result<Requester, RegistrationError>) {
+        while let Some(index) = self.rows.iter().position(|row| row.is_provisional && row.token == *token) {
+            let row = &mut self.rows[index];
+            match verdict.clone().and_then(|requester| requester.check_write(row)) {
+                Ok(()) => {
+                    tracing::info!("{:?} is registered", row.label());
+                    row.is_provisional = false;
+                    row.checks.iter_mut().for_each(LocalCheck::begin);
+                    self.claim_ids(index);
+                }
+                Err(RegistrationError::Unverified(_)) => return,
+                Err(why) => {
+                    tracing::warn!(id = row.label(), %why, "a provisional registration was rejected");
+                    self.remove(index, "and has to register again with a valid access token");
+                }
+            }
+        }
+    }
+
+    /// Returns the instances that were affected since the last call, if anything has changed.
+    pub(super) fn take_touched(&mut self) -> Option<BTreeSet<InstanceKey>> {
+        self.touched.take()
+    }
+
+    /// Calls a function for each check. The function returns whether it has changed the status.
+    fn update_checks(&mut self, update: impl Fn(&mut LocalCheck) -> bool) {
+        for index in 0..self.rows.len() {
+            if self.rows[index].checks.iter_mut().map(&update).filter(|has_changed| *has_changed).count() > 0 {
+                self.touch(index);
+            }
+        }
+    }
+
+    /// Makes the ids of a new registration unique, by taking them from the others.
+    fn claim_ids(&mut self, index: usize) {
+        self.touch(index);
+        let row = self.rows[index].clone();
+        for other_index in (0..self.rows.len()).rev().filter(|other_index| *other_index != index) {
+            let other = &self.rows[other_index];
+            if !other.overlaps(&row) || (row.is_provisional && other.is_provisional && other.token != row.token) {
+                continue;
+            }
+            if other.is_provisional {
+                self.remove(other_index, "because another registration has taken its id");
+            } else {
+                self.remove_checks(other_index, |check| row.check(check.id()).is_some());
+            }
+        }
+    }
+
+    fn remove_checks(&mut self, index: usize, is_removed: impl Fn(&LocalCheck) -> bool) {
+        if self.rows[index].service.is_none() {
+            return self.remove(index, "at a caller's request");
+        }
+        self.touch(index);
+        self.rows[index].checks.retain(|check| !is_removed(check));
+        self.rows[index].measure();
+    }
+
+    fn remove(&mut self, index: usize, reason: &str) {
+        self.touch(index);
+        let row = self.rows.remove(index);
+        tracing::info!("{:?} is deregistered {reason}", row.label());
+    }
+
+    fn touch(&mut self, index: usize) {
+        let affected = if self.rows[index].service.is_some() { &self.rows[index..=index] } else { &self.rows };
+        let keys = affected.iter().filter_map(|row| row.service.as_ref()?.key().ok());
+        self.touched.get_or_insert_default().extend(keys);
+    }
+}
