@@ -22,7 +22,7 @@ use crate::registrations::{LocalRegistration, Registrar, RegistrationFile};
 pub struct Agent {
     client: Client,
     config: Config,
-    dns: Option<DnsSockets>,
+    dns: Vec<DnsSockets>,
     consul: Option<ConsulPort>,
 }
 
@@ -60,17 +60,15 @@ impl Agent {
     /// Opens the ports, and calls no server yet. The client's credential is used for the copy and
     /// to name the leader: keys, sessions and registrations use their caller's access token.
     pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
-        let dns = match config.dns {
-            Some(address) => Some(DnsSockets::bind(address).await.map_err(|why| BindError::Dns(address, why))?),
-            None => None,
-        };
+        let bind_dns = |&address| DnsSockets::bind(address, &config.dns).map_err(|why| BindError::Dns(address, why));
+        let dns = config.dns.iter().map(bind_dns).collect::<Result<_, _>>()?;
         let consul = config.consul.map(|address| ConsulPort::open(address, &config)).transpose()?;
         Ok(Self { client, config, dns, consul })
     }
 
-    /// Returns the address for DNS, with the port that was chosen.
-    pub fn dns_address(&self) -> Option<SocketAddr> {
-        self.dns.as_ref().map(DnsSockets::address)
+    /// Returns the addresses for DNS, with the ports that were chosen.
+    pub fn dns_addresses(&self) -> Vec<SocketAddr> {
+        self.dns.iter().map(DnsSockets::address).collect()
     }
 
     /// Returns the address for Consul's API, with the port that was chosen.
@@ -87,9 +85,10 @@ impl Agent {
         let metrics = Arc::new(Metrics::new());
         let service_client = self.service_client();
         let catalogs = self.start_copies(&mut parts);
-        if let Some(sockets) = self.dns {
-            let zone = Zone::new(&self.config, catalogs.clone(), metrics.clone());
-            parts.spawn(sockets.serve(zone, AgentBudget::of(&self.config).dns_connections));
+        let zone = Arc::new(Zone::new(&self.config, catalogs.clone(), metrics.clone()));
+        for sockets in self.dns {
+            let connections = AgentBudget::of(&self.config).dns_connections.div_ceil(self.config.dns.len());
+            parts.spawn(sockets.serve(zone.clone(), connections));
         }
         if let Some(ConsulPort { listener, file, saved, .. }) = self.consul {
             let registrar = Registrar::new(service_client, self.config.clone(), catalogs.services.clone(), saved);

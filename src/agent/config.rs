@@ -12,8 +12,8 @@ use crate::catalog::Host;
 /// The settings of an [`Agent`](crate::Agent). The defaults are Consul's ports, on loopback.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The address for DNS, by UDP and TCP. With port 0 the system chooses one.
-    pub dns: Option<SocketAddr>,
+    /// The addresses for DNS, by UDP and TCP. With port 0 the system chooses one.
+    pub dns: Vec<SocketAddr>,
     /// The address for Consul's API, and for the agent's health and metrics.
     pub consul: Option<SocketAddr>,
     pub domain: DnsName,
@@ -53,7 +53,7 @@ impl Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            dns: Some((Ipv4Addr::LOCALHOST, 8600).into()),
+            dns: vec![(Ipv4Addr::LOCALHOST, 8600).into()],
             consul: Some((Ipv4Addr::LOCALHOST, 8500).into()),
             domain: DnsName("quorate".to_owned()),
             datacenter: DnsName("dc1".to_owned()),

@@ -81,6 +81,11 @@ pub(crate) struct BlockingSlot<'a> {
 /// Opens a port whose connections have small receive buffers.
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    listen_with(socket, address)
+}
+
+/// Opens such a port with a socket that has further options.
+pub(crate) fn listen_with(socket: TcpSocket, address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.set_recv_buffer_size(SOCKET_BUFFER_LEN)?;
     socket.bind(address)?;

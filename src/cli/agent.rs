@@ -43,9 +43,10 @@ pub(super) struct AgentArgs {
     registrations: Option<PathBuf>,
     #[command(flatten)]
     servers: Servers,
-    /// The address for DNS (UDP and TCP), or off
+    /// An address for DNS over UDP and TCP (repeat for more), or off
     #[arg(long, env = "QUORATE_DNS", value_name = "ADDR", default_value = "127.0.0.1:8600", value_parser = port)]
-    dns: Port,
+    #[arg(value_delimiter = ',')]
+    dns: Vec<Port>,
     /// The address for Consul's API, /livez, /readyz and /metrics, or off
     #[arg(long, env = "QUORATE_CONSUL", value_name = "ADDR", default_value = "127.0.0.1:8500", value_parser = port)]
     consul: Port,
@@ -97,7 +98,11 @@ fn memory_size(text: &str) -> Result<usize, String> {
 
 /// Runs an agent until SIGINT or SIGTERM.
 pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
-    if args.dns.0.is_none() && args.consul.0.is_none() {
+    let dns = args.dns.iter().filter_map(|port| port.0).collect::<Vec<_>>();
+    if !dns.is_empty() && dns.len() < args.dns.len() {
+        return Ok(super::usage("--dns has both an address and off: pass only one of them"));
+    }
+    if dns.is_empty() && args.consul.0.is_none() {
         return Ok(super::usage("with --dns off and --consul off there is nothing to serve: leave one of them on"));
     }
     raise_descriptor_limit();
@@ -111,7 +116,7 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     }
     let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let config = Config {
-        dns: args.dns.0,
+        dns,
         consul: args.consul.0,
         domain: args.domain,
         datacenter: args.datacenter,
@@ -141,11 +146,11 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
         BindError::Consul(..) => anyhow!("{error}; choose another address with --consul, or pass --consul off"),
         BindError::Registrations(_) => anyhow!("{error}; --registrations chooses another file"),
     })?;
-    let (dns, consul) = (agent.dns_address(), agent.consul_address());
-    if [dns, consul].iter().flatten().any(|address| !address.ip().is_loopback()) {
+    let (dns, consul) = (agent.dns_addresses(), agent.consul_address());
+    if dns.iter().chain(&consul).any(|address| !address.ip().is_loopback()) {
         tracing::warn!("the agent listens beyond loopback, without TLS: all who reach it can read its copy");
     }
-    STDOUT.line(&json!({ "dns": dns, "consul": consul }).to_string());
+    STDOUT.line(&json!({ "dns": dns.first(), "consul": consul }).to_string());
     let reporting = async {
         systemd::report_start(ready_timeout, async || agent_readiness(consul).await).await;
         std::future::pending::<()>().await;

@@ -91,7 +91,7 @@ class Discovery:
 
         self.cluster.kill()
         throughout(60, route_to_all)
-        self.assertEqual(self.dig("none.service.quorate", "A"), ("SERVFAIL", []))
+        self.assertEqual(self.dig("none.service.quorate", "SRV"), ("SERVFAIL", []))
         starting = self.box.enter_context(ThreadPoolExecutor(1)).submit(self.cluster.start)
         until("the servers are back", lambda: route_to_all() or starting.done())
         starting.result()

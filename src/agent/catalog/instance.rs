@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{Member, Meta};
+use quorate_api::{Group, Member, Meta};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -13,6 +13,8 @@ use crate::health::HealthStatus;
 /// A member that is a `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Instance {
+    /// The group, whose case may differ from the name that a caller has asked for.
+    pub service: Group,
     pub member: Member,
     pub host: Host,
     pub port: u16,
@@ -25,7 +27,7 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    pub fn parse(member: &Member, meta: &Meta) -> Option<Self> {
+    pub fn parse(service: &Group, member: &Member, meta: &Meta) -> Option<Self> {
         let (host, port) = Host::with_port(member.as_str())?;
         let mut fields = serde_json::from_str::<BTreeMap<String, Value>>(meta.as_str()).unwrap_or_default();
         let tags = fields.get("tags").and_then(Value::as_array).into_iter().flatten();
@@ -36,7 +38,7 @@ impl Instance {
             fields.insert("tags".to_owned(), text.into());
         }
         let meta = fields.into_iter().filter_map(|(key, value)| Some((key, value.as_str()?.to_owned()))).collect();
-        Some(Self { member: member.clone(), host, port, tags, meta, details })
+        Some(Self { service: service.clone(), member: member.clone(), host, port, tags, meta, details })
     }
 
     /// Returns the id that the instance was registered with, or else its member.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::{Entry, Group, Holder, Member, Name};
+use quorate_api::{Entry, Group, Holder, Member, Name, Token};
 
 use super::host::Host;
 use super::instance::Instance;
@@ -12,6 +12,7 @@ use crate::index::next_index;
 ///
 /// Always true:
 /// - No service is empty.
+/// - Groups that differ only in case are never merged, because different tenants may write them.
 /// - The index of a service changes with each change of its instances, and never comes again.
 /// - Nothing is answered before the copy is complete: a part of a group would take live services
 ///   from a load balancer.
@@ -19,6 +20,10 @@ use crate::index::next_index;
 #[derive(Debug)]
 pub(crate) struct CatalogState {
     services: BTreeMap<Group, Service>,
+    /// The groups in `services`, by their names in lower case.
+    spellings: BTreeMap<String, Spellings>,
+    /// The instances in `services`, by each of their [`machine_keys`].
+    machines: BTreeMap<String, BTreeSet<(Group, Member)>>,
     owners: BTreeMap<Name, (Host, Option<u16>)>,
     /// The index of the last change of any service.
     index: u64,
@@ -28,11 +33,21 @@ pub(crate) struct CatalogState {
     /// The reason why the copy is not current, if it is not.
     doubt: Option<String>,
     scope: Scope,
+    /// All prefixes that the agent's credential could read at some time since the agent started.
+    once_readable: BTreeSet<String>,
 }
 
 #[derive(Debug, Default)]
 struct Service {
     instances: BTreeMap<Member, Instance>,
+}
+
+/// The groups whose names differ only in case. There is usually just one.
+#[derive(Debug, Default)]
+struct Spellings {
+    /// The lowest fencing token that the copy has seen in each group, which tells the group's age.
+    groups: BTreeMap<Group, Token>,
+    /// The index is shared, so that it also grows when a name begins to lead to another group.
     index: u64,
 }
 
@@ -54,6 +69,8 @@ pub(crate) enum Uncertain {
     NotWatched(String),
     #[error("the agent's credential may not read {0:?}: give it the right, or pass another with --credential-file")]
     NotReadable(String),
+    #[error("the agent's credential may not read {0:?} any more: give the right back, or restart the agent")]
+    NoLongerReadable(String),
 }
 
 impl CatalogState {
@@ -61,12 +78,15 @@ impl CatalogState {
         let index = next_index(0);
         Self {
             services: BTreeMap::new(),
+            spellings: BTreeMap::new(),
+            machines: BTreeMap::new(),
             owners: BTreeMap::new(),
             index,
             absent_index: index,
             is_complete: false,
             doubt: Some("no server has answered so far".to_owned()),
             scope: Scope::default(),
+            once_readable: BTreeSet::new(),
         }
     }
 
@@ -76,7 +96,7 @@ impl CatalogState {
     }
 
     pub fn index_of(&self, service: &str) -> u64 {
-        self.services.get(service).map_or(self.absent_index, |service| service.index)
+        self.spellings.get(&service.to_ascii_lowercase()).map_or(self.absent_index, |spellings| spellings.index)
     }
 
     pub fn is_current(&self) -> bool {
@@ -96,25 +116,48 @@ impl CatalogState {
     }
 
     /// Returns all instances, in the order of their services and members.
-    pub fn all_instances(&self) -> Result<Vec<(&Group, &Instance)>, Uncertain> {
+    pub fn all_instances(&self) -> Result<Vec<&Instance>, Uncertain> {
         self.check_complete()?;
         if self.services.is_empty() {
             self.check_current()?;
         }
-        let all =
-            self.services.iter().flat_map(|(group, service)| service.instances.values().map(move |it| (group, it)));
-        Ok(all.collect())
+        Ok(self.services.values().flat_map(|service| service.instances.values()).collect())
     }
 
     /// Returns the instances of a service that have all these tags, in the order of their members.
     pub fn instances(&self, service: &str, tags: &[&str]) -> Result<Vec<&Instance>, Uncertain> {
         self.check_complete()?;
-        let all = self.services.get(service).into_iter().flat_map(|service| service.instances.values());
+        let all = self.find(service).into_iter().flat_map(|service| service.instances.values());
         let found = all.filter(|instance| instance.has_tags(tags)).collect::<Vec<_>>();
         if found.is_empty() {
             self.check_absent(service)?;
         }
         Ok(found)
+    }
+
+    /// Returns one member of exactly this group.
+    pub fn instance(&self, group: &Group, member: &Member) -> Result<Option<&Instance>, Uncertain> {
+        match self.services.get(group).and_then(|service| service.instances.get(member)) {
+            None => self.check_absent(group.as_str()).map(|()| None),
+            found => Ok(found),
+        }
+    }
+
+    /// Finds the group with exactly this name, or else the one in lower case, or else the oldest
+    /// one whose name differs only in case.
+    fn find(&self, service: &str) -> Option<&Service> {
+        self.services.get(service).or_else(|| {
+            let lower = service.to_ascii_lowercase();
+            let groups = self.spellings.get(&lower)?.groups.iter();
+            let (group, _) = groups.min_by_key(|(group, token)| (group.as_str() != lower, **token))?;
+            self.services.get(group)
+        })
+    }
+
+    /// Returns the instances with this host, node name or node address, which is in lower case.
+    pub fn instances_at<'a>(&'a self, machine: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+        let keys = self.machines.get(machine).into_iter().flatten();
+        keys.map(|(group, member)| &self.services[group].instances[member])
     }
 
     /// Returns the owner of a name, if it is an address.
@@ -132,11 +175,15 @@ impl CatalogState {
 
     /// Fails unless the copy would have this key if the registry had it.
     fn check_absent(&self, key: &str) -> Result<(), Uncertain> {
-        let covers = |prefixes: &[String]| prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()));
-        if !covers(&self.scope.watched) {
+        // DNS asks for `orders` when the group is `Orders`.
+        let covers = |prefix: &String| key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+        if !self.scope.watched.iter().any(covers) {
             return Err(Uncertain::NotWatched(key.to_owned()));
         }
-        if !covers(&self.scope.readable) {
+        if !self.scope.readable.iter().any(covers) {
+            if self.once_readable.iter().any(covers) {
+                return Err(Uncertain::NoLongerReadable(key.to_owned()));
+            }
             return Err(Uncertain::NotReadable(key.to_owned()));
         }
         self.check_current()
@@ -148,7 +195,10 @@ impl CatalogState {
     /// Says that the copy has everything within this scope.
     pub(super) fn confirm(&mut self, scope: &Scope) {
         (self.is_complete, self.doubt) = (true, None);
-        self.scope.clone_from(scope);
+        if self.scope != *scope {
+            self.scope.clone_from(scope);
+            self.once_readable.extend(scope.readable.iter().cloned());
+        }
     }
 
     /// Says why the copy may lack something from now on.
@@ -166,31 +216,68 @@ impl CatalogState {
                 };
             }
             Holder::Member(group, member) => {
-                let Some(instance) = Instance::parse(member, &entry.meta) else { return };
-                let service = self.services.entry(group.clone()).or_default();
-                // A member that joins again under a new lease is no news to a load balancer.
-                if service.instances.get(member) != Some(&instance) {
-                    service.instances.insert(member.clone(), instance);
-                    self.index = next_index(self.index);
-                    service.index = self.index;
+                if let Some(instance) = Instance::parse(group, member, &entry.meta) {
+                    self.insert_instance(instance, entry.token);
                 }
             }
         }
     }
 
+    fn insert_instance(&mut self, instance: Instance, token: Token) {
+        let group = instance.service.clone();
+        let member = instance.member.clone();
+        let service = self.services.entry(group.clone()).or_default();
+        // A member that joins again under a new lease is no news to a load balancer.
+        if service.instances.get(&member) == Some(&instance) {
+            return;
+        }
+
+        let keys = machine_keys(&instance);
+        if let Some(replaced) = service.instances.insert(member.clone(), instance) {
+            self.remove_from_machines(&replaced);
+        }
+        for key in keys {
+            self.machines.entry(key).or_default().insert((group.clone(), member.clone()));
+        }
+
+        self.index = next_index(self.index);
+        let spellings = self.spellings.entry(group.as_str().to_ascii_lowercase()).or_default();
+        spellings.groups.entry(group).and_modify(|lowest| *lowest = token.min(*lowest)).or_insert(token);
+        spellings.index = self.index;
+    }
+
     pub(super) fn remove(&mut self, holder: &Holder) {
         match holder {
             Holder::Owner(name, _) => drop(self.owners.remove(name)),
-            Holder::Member(group, member) => {
-                let Some(service) = self.services.get_mut(group) else { return };
-                if service.instances.remove(member).is_some() {
-                    self.index = next_index(self.index);
-                    service.index = self.index;
-                }
-                if service.instances.is_empty() {
-                    self.services.remove(group);
-                    self.absent_index = self.index;
-                }
+            Holder::Member(group, member) => self.remove_instance(group, member),
+        }
+    }
+
+    fn remove_instance(&mut self, group: &Group, member: &Member) {
+        let Some(service) = self.services.get_mut(group) else { return };
+        let Some(removed) = service.instances.remove(member) else { return };
+
+        self.index = next_index(self.index);
+        let lower = group.as_str().to_ascii_lowercase();
+        let spellings = self.spellings.get_mut(&lower).expect("every service has its spelling");
+        spellings.index = self.index;
+        if service.instances.is_empty() {
+            self.services.remove(group);
+            spellings.groups.remove(group);
+        }
+        if spellings.groups.is_empty() {
+            self.spellings.remove(&lower);
+            self.absent_index = self.index;
+        }
+        self.remove_from_machines(&removed);
+    }
+
+    fn remove_from_machines(&mut self, instance: &Instance) {
+        for key in machine_keys(instance) {
+            let Some(instances) = self.machines.get_mut(&key) else { continue };
+            instances.remove(&(instance.service.clone(), instance.member.clone()));
+            if instances.is_empty() {
+                self.machines.remove(&key);
             }
         }
     }
@@ -210,4 +297,10 @@ impl CatalogState {
         let gone = gone.map(|(group, member)| Holder::Member(group.clone(), member.clone())).collect::<Vec<_>>();
         gone.iter().for_each(|holder| self.remove(holder));
     }
+}
+
+/// Returns the texts by which node lookups and reverse lookups find an instance.
+fn machine_keys(instance: &Instance) -> [String; 3] {
+    [instance.host.to_string(), instance.node_name(), instance.node_address().to_string()]
+        .map(|key| key.to_ascii_lowercase())
 }

@@ -137,17 +137,15 @@ fn health_entry(api: &ConsulApi, rows: &[&LocalRegistration]) -> Value {
 }
 
 fn show_service(api: &ConsulApi, row: &LocalRegistration) -> Option<Value> {
-    let service = row.service.as_ref()?;
-    Some(agent_service((service.name.as_str(), &service.instance(&api.config)?)))
+    Some(agent_service(&row.service.as_ref()?.instance(&api.config)?))
 }
 
 /// Returns the checks of a registration, each with its id.
 fn show_checks<'a>(api: &ConsulApi, row: &'a LocalRegistration) -> Vec<(&'a str, Value)> {
     let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index: 0 };
     let instance = row.service.as_ref().and_then(|service| service.instance(&api.config));
-    let named = row.service.as_ref().map(|service| service.name.as_str()).zip(instance.as_ref());
     let show = |check: &'a LocalCheck| {
-        let mut shown = shapes.check(&api.config.node_name, &check.summary(row.service.is_none()), named);
+        let mut shown = shapes.check(&api.config.node_name, &check.summary(row.service.is_none()), instance.as_ref());
         shown["Output"] = check.output.as_str().into();
         (check.id(), shown)
     };

@@ -14,8 +14,8 @@ use super::api::ConsulApi;
 use super::body::{JsonWriter, ResponseBody, TooLong};
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, typed, with_index};
-use super::shapes::{NamedInstance, Shapes, checks_of, node_check};
-use crate::catalog::{CatalogState, CheckSummary, Uncertain, read_groups};
+use super::shapes::{Shapes, checks_of, node_check};
+use crate::catalog::{CatalogState, CheckSummary, Instance, Uncertain, read_groups};
 use crate::config::Config;
 use crate::health::HealthStatus;
 
@@ -142,55 +142,50 @@ impl<'a> CatalogQuery<'a> {
     }
 
     /// Returns the instances that the response is about, in its order.
-    fn select(&self, state: &'a CatalogState) -> Result<Vec<NamedInstance<'a>>, Uncertain> {
-        let mut selected: Vec<_> = match self.listing.service() {
-            Some(service) => state.instances(service, &self.tags)?.into_iter().map(|it| (service, it)).collect(),
-            None => state.all_instances()?.into_iter().map(|(group, it)| (group.as_str(), it)).collect(),
+    fn select(&self, state: &'a CatalogState) -> Result<Vec<&'a Instance>, Uncertain> {
+        let mut selected = match self.listing.service() {
+            Some(service) => state.instances(service, &self.tags)?,
+            None => state.all_instances()?,
         };
-        selected.retain(|(_, instance)| instance.is_passing() || !self.wants_passing);
+        selected.retain(|instance| instance.is_passing() || !self.wants_passing);
         if let Listing::Node(node) | Listing::NodeChecks(node) = self.listing {
-            selected.retain(|(_, instance)| instance.node_name().eq_ignore_ascii_case(node));
+            selected.retain(|instance| instance.node_name().eq_ignore_ascii_case(node));
         }
         if let Some(near) = self.near {
             // A member that `quorate run` has added is known to be local only by its address.
             let address = self.config.advertise.as_ref().filter(|_| near == self.config.node_name);
-            selected.sort_by_cached_key(|(_, it)| it.node_name() != near && Some(&it.host) != address);
+            selected.sort_by_cached_key(|it| it.node_name() != near && Some(&it.host) != address);
         }
         Ok(selected)
     }
 
-    fn body(
-        &self,
-        selected: Vec<NamedInstance<'_>>,
-        shapes: Shapes<'_>,
-        writer: JsonWriter,
-    ) -> Result<ResponseBody, TooLong> {
+    fn body(&self, selected: Vec<&Instance>, shapes: Shapes<'_>, writer: JsonWriter) -> Result<ResponseBody, TooLong> {
         let own_name = self.config.node_name.as_str();
         match self.listing {
             Listing::Services => {
                 let mut services = BTreeMap::<&str, BTreeSet<&String>>::new();
-                for (service, instance) in selected {
-                    services.entry(service).or_default().extend(&instance.tags);
+                for instance in selected {
+                    services.entry(instance.service.as_str()).or_default().extend(&instance.tags);
                 }
                 writer.value(&services)
             }
             Listing::Nodes => {
-                let nodes = selected.iter().map(|(_, it)| (it.node_name(), it.node_address()));
+                let nodes = selected.iter().map(|it| (it.node_name(), it.node_address()));
                 let mut nodes = Vec::from_iter(nodes.collect::<BTreeMap<_, _>>());
                 nodes.sort_by_key(|(name, _)| Some(name.as_str()) != self.near);
                 writer.array(nodes.into_iter().map(|(name, address)| shapes.node(&name, address)))
             }
             Listing::Node(name) => {
                 let node = match selected.last() {
-                    Some((_, instance)) => shapes.node(&instance.node_name(), instance.node_address()),
+                    Some(instance) => shapes.node(&instance.node_name(), instance.node_address()),
                     None if name == own_name => shapes.node(name, &self.config.own_address()),
                     None => return writer.value(&Value::Null),
                 };
-                let services = selected.into_iter().map(|named| (named.1.id(), shapes.service(named)));
+                let services = selected.into_iter().map(|instance| (instance.id(), shapes.service(instance)));
                 writer.value(&json!({ "Node": node, "Services": services.collect::<Value>() }))
             }
-            Listing::Instances(_) => writer.array(selected.into_iter().map(|named| shapes.catalog_entry(named))),
-            Listing::Health(_) => writer.array(selected.into_iter().map(|named| shapes.health_entry(named))),
+            Listing::Instances(_) => writer.array(selected.into_iter().map(|instance| shapes.catalog_entry(instance))),
+            Listing::Health(_) => writer.array(selected.into_iter().map(|instance| shapes.health_entry(instance))),
             Listing::NodeChecks(name) if selected.is_empty() && name == own_name => {
                 writer.array([shapes.check(name, &node_check(), None)])
             }
@@ -203,17 +198,17 @@ impl<'a> CatalogQuery<'a> {
 
 /// Writes the wanted checks of the instances. A check of a node is written once.
 fn write_checks(
-    selected: Vec<NamedInstance<'_>>,
+    selected: Vec<&Instance>,
     shapes: Shapes<'_>,
     mut writer: JsonWriter,
     is_wanted: impl Fn(&CheckSummary) -> bool,
 ) -> Result<ResponseBody, TooLong> {
     let mut written = BTreeSet::new();
-    for named in selected {
-        let node = named.1.node_name();
-        for check in checks_of(named).into_iter().filter(&is_wanted) {
+    for instance in selected {
+        let node = instance.node_name();
+        for check in checks_of(instance).into_iter().filter(&is_wanted) {
             if !check.is_of_node || written.insert((node.clone(), check.id.clone())) {
-                writer.push(&shapes.check(&node, &check, Some(named)))?;
+                writer.push(&shapes.check(&node, &check, Some(instance)))?;
             }
         }
     }

@@ -12,9 +12,6 @@ use crate::health::HealthStatus;
 pub(super) const NEUTRAL_INDEX: u64 = 1;
 const NODE_CHECK_ID: &str = "serfHealth";
 
-/// An instance with the name of its service.
-pub(super) type NamedInstance<'a> = (&'a str, &'a Instance);
-
 /// The facts that all entries of one response share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shapes<'a> {
@@ -39,8 +36,8 @@ impl Shapes<'_> {
     }
 
     /// Returns a service as the catalog has it.
-    pub fn service(self, named: NamedInstance<'_>) -> Value {
-        let mut service = agent_service(named);
+    pub fn service(self, instance: &Instance) -> Value {
+        let mut service = agent_service(instance);
         service["Proxy"] = json!({ "MeshGateway": {}, "Expose": {} });
         service["Connect"] = json!({});
         service["CreateIndex"] = NEUTRAL_INDEX.into();
@@ -49,12 +46,12 @@ impl Shapes<'_> {
     }
 
     /// Returns the fields of a node and of its service in one flat object.
-    pub fn catalog_entry(self, (service, instance): NamedInstance<'_>) -> Value {
+    pub fn catalog_entry(self, instance: &Instance) -> Value {
         let mut entry = Map::new();
         for (field, value) in fields(self.node(&instance.node_name(), instance.node_address())) {
             entry.insert(if field == "Meta" { "NodeMeta".to_owned() } else { field }, value);
         }
-        for (field, value) in fields(self.service((service, instance))) {
+        for (field, value) in fields(self.service(instance)) {
             let field = match field.as_str() {
                 "Service" => "ServiceName".to_owned(),
                 "CreateIndex" | "ModifyIndex" => field,
@@ -66,17 +63,17 @@ impl Shapes<'_> {
         entry.into()
     }
 
-    pub fn health_entry(self, named: NamedInstance<'_>) -> Value {
-        let node = named.1.node_name();
+    pub fn health_entry(self, instance: &Instance) -> Value {
+        let node = instance.node_name();
         json!({
-            "Node": self.node(&node, named.1.node_address()),
-            "Service": self.service(named),
-            "Checks": checks_of(named).iter().map(|it| self.check(&node, it, Some(named))).collect::<Value>(),
+            "Node": self.node(&node, instance.node_address()),
+            "Service": self.service(instance),
+            "Checks": checks_of(instance).iter().map(|it| self.check(&node, it, Some(instance))).collect::<Value>(),
         })
     }
 
-    pub fn check(self, node: &str, check: &CheckSummary, named: Option<NamedInstance<'_>>) -> Value {
-        let named = named.filter(|_| !check.is_of_node);
+    pub fn check(self, node: &str, check: &CheckSummary, instance: Option<&Instance>) -> Value {
+        let instance = instance.filter(|_| !check.is_of_node);
         json!({
             "Node": node,
             "CheckID": check.id,
@@ -84,9 +81,9 @@ impl Shapes<'_> {
             "Status": check.status,
             "Notes": check.notes,
             "Output": if check.id == NODE_CHECK_ID { "Agent alive and reachable" } else { "" },
-            "ServiceID": named.map_or("", |(_, instance)| instance.id()),
-            "ServiceName": named.map_or("", |(service, _)| service),
-            "ServiceTags": named.map_or(&[][..], |(_, instance)| &instance.tags),
+            "ServiceID": instance.map_or("", |instance| instance.id()),
+            "ServiceName": instance.map_or("", |instance| instance.service.as_str()),
+            "ServiceTags": instance.map_or(&[][..], |instance| &instance.tags),
             "Type": check.kind,
             "Definition": {},
             "CreateIndex": NEUTRAL_INDEX.min(self.index),
@@ -96,7 +93,7 @@ impl Shapes<'_> {
 }
 
 /// Returns a service as its own agent shows it.
-pub(super) fn agent_service((service, instance): NamedInstance<'_>) -> Value {
+pub(super) fn agent_service(instance: &Instance) -> Value {
     let details = instance.details.as_deref();
     let address = Some(&instance.host).filter(|_| details.is_none_or(|details| details.has_address));
     let mut tagged = Map::new();
@@ -109,7 +106,7 @@ pub(super) fn agent_service((service, instance): NamedInstance<'_>) -> Value {
 
     let mut shown = json!({
         "ID": instance.id(),
-        "Service": service,
+        "Service": instance.service,
         "Tags": instance.tags,
         "Address": address.map(Host::to_string).unwrap_or_default(),
         "Port": instance.port,
@@ -125,11 +122,11 @@ pub(super) fn agent_service((service, instance): NamedInstance<'_>) -> Value {
 
 /// Returns the checks of an instance and of its node. A member that no agent has registered has one
 /// check, which passes for as long as it is a member.
-pub(super) fn checks_of((service, instance): NamedInstance<'_>) -> Vec<CheckSummary> {
+pub(super) fn checks_of(instance: &Instance) -> Vec<CheckSummary> {
     match &instance.details {
         Some(details) => [node_check()].into_iter().chain(details.checks.iter().cloned()).collect(),
         None => vec![CheckSummary {
-            id: format!("service:{service}:{}", instance.member),
+            id: format!("service:{}:{}", instance.service, instance.member),
             name: "Member of its group".to_owned(),
             is_of_node: false,
             ..node_check()

@@ -1,11 +1,17 @@
-//! DNS, with the names that Consul has. Every answer comes from the copy (protocol G1).
+//! DNS, with the names that Consul has. Every response comes from the copy (protocol G1).
 //!
 //! - [`question`]: what a name asks for
-//! - [`zone`]: from a query to its answer
-//! - [`sockets`]: UDP and TCP
+//! - [`zone`]: from a query to its response
+//! - [`encoding`]: responses that are too long for their caller
+//! - [`host_cache`], [`system_resolver`]: the addresses of members that have host names
+//! - [`sockets`], [`datagram`]: UDP and TCP
 
+mod datagram;
+mod encoding;
+mod host_cache;
 mod question;
 mod sockets;
+mod system_resolver;
 mod zone;
 
 pub(crate) use self::sockets::DnsSockets;

@@ -9,8 +9,11 @@ use data_encoding::HEXLOWER;
 pub(super) enum Question {
     /// The domain itself.
     Apex,
-    /// `web.service`, `TAG.web.service`, `_web._tcp.service` or `_web._TAG.service`.
+    /// `web.service`, `TAG.web.service`, `_web._tcp.service` or `_web._TAG.service`. The last two
+    /// may omit `.service`.
     Service { service: String, tag: Option<String> },
+    /// `NODE.node`: a machine.
+    Node(String),
     /// `NAME.name`: the owner of a name.
     Owner(String),
     /// `7f000001.addr`. The target of an SRV record has to be a name, so this is one for an
@@ -31,29 +34,28 @@ impl Question {
         if name.is_empty() {
             return Self::Apex;
         }
-        if name == datacenter {
-            return Self::Parent;
-        }
-        let local = name.strip_suffix(datacenter).and_then(|rest| rest.strip_suffix('.'));
-        let is_kind = |name: &str| KINDS.contains(&last_label(name).1);
-        let (subject, kind) = last_label(local.filter(|local| is_kind(local)).unwrap_or(name));
+        let local = strip_qualifiers(name, datacenter);
+        let (subject, kind) = last_label(local);
         match (subject, kind) {
-            ("", "service" | "name" | "addr") | ("_tcp" | "_udp", "service") => Self::Parent,
+            ("", "" | "service" | "node" | "name" | "addr" | "dc" | "ap" | "ns" | "_tcp" | "_udp")
+            | ("_tcp" | "_udp", "service") => Self::Parent,
             (_, "service") => Self::service(subject),
+            (_, "node") => Self::Node(subject.to_owned()),
             (_, "name") => Self::Owner(subject.to_owned()),
             (_, "addr") => parse_address(subject).map_or(Self::Nothing, Self::Address),
-            _ if is_kind(kind) || is_kind(subject) => Self::Unsupported,
+            _ if subject.starts_with('_') && kind.starts_with('_') => Self::service(local),
+            _ if local.split('.').any(|label| KINDS.contains(&label)) => Self::Unsupported,
             _ => Self::Nothing,
         }
     }
 
     fn service(subject: &str) -> Self {
         let (first, last) = last_label(subject);
-        let (service, tag) = match (first.strip_prefix('_'), last.strip_prefix('_')) {
-            // RFC 2782.
-            (Some(service), Some("tcp" | "udp")) => (service, ""),
-            (Some(service), Some(tag)) => (service, tag),
-            _ => (last, first),
+        // RFC 2782.
+        let (service, tag) = match subject.strip_prefix('_').and_then(|rest| rest.split_once("._")) {
+            Some((service, "tcp" | "udp")) => (service, ""),
+            Some((service, tag)) => (service, tag),
+            None => (last, first),
         };
         Self::Service { service: service.to_owned(), tag: (!tag.is_empty()).then(|| tag.to_owned()) }
     }
@@ -61,6 +63,26 @@ impl Question {
 
 /// The labels that say what is asked for: ours, and then those that only Consul has.
 const KINDS: [&str; 8] = ["service", "name", "addr", "node", "query", "connect", "virtual", "ingress"];
+
+/// Returns what precedes these last labels of a name, or nothing if the name ends otherwise.
+pub(super) fn strip_labels<'a>(name: &'a str, labels: &str) -> Option<&'a str> {
+    let rest = name.trim_end_matches('.').strip_suffix(labels)?;
+    if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
+}
+
+/// Removes the labels that name this datacenter, the default namespace and the default partition.
+fn strip_qualifiers<'a>(name: &'a str, datacenter: &str) -> &'a str {
+    let strip = |name| {
+        let qualifiers = [(datacenter, "dc"), ("default", "ap"), ("default", "ns")];
+        qualifiers.into_iter().find_map(|(value, key)| strip_labels(strip_labels(name, key)?, value))
+    };
+    if let Some(local) = std::iter::successors(strip(name), |rest| strip(rest)).last() {
+        return local;
+    }
+    // A datacenter may itself be called `service`, for example.
+    let has_kind = |name: &str| KINDS.contains(&last_label(name).1);
+    strip_labels(name, datacenter).filter(|local| has_kind(local) || !has_kind(name)).unwrap_or(name)
+}
 
 /// Splits a name before its last label.
 fn last_label(name: &str) -> (&str, &str) {
@@ -101,7 +123,8 @@ mod tests {
             ("_tcp.service", Question::Parent),
             ("service.dc1", Question::Parent),
             ("web.service.dc2", Question::Unsupported),
-            ("host.node", Question::Unsupported),
+            ("web.query", Question::Unsupported),
+            ("host.node", Question::Node("host".into())),
             ("web", Question::Nothing),
         ];
         for (name, expected) in cases {

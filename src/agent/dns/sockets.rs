@@ -6,17 +6,22 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::zone::{DATAGRAM_LEN_MAX, Protocol, Zone};
-use crate::listener::{Activity, Admission, accept, listen};
+use super::datagram::{self, ReturnPath};
+use super::zone::{Attempt, DATAGRAM_LEN_MAX, Protocol, Zone};
+use crate::listener::{Activity, Admission, accept, listen_with};
 
 /// The time for a caller to send its next query and to read the answer.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// With port 0, the port that UDP gets may be taken for TCP.
 const BIND_ATTEMPTS: usize = 20;
+/// Maximum number of datagrams that wait for host lookups. Further ones get what is known so far.
+const DEFERRED_MAX: usize = 256;
 
 /// The two sockets of one address.
 #[derive(Debug)]
@@ -27,13 +32,15 @@ pub(crate) struct DnsSockets {
 }
 
 impl DnsSockets {
-    pub async fn bind(wanted: SocketAddr) -> io::Result<Self> {
+    /// Opens one of `all` addresses. `[::]` also serves IPv4, unless an IPv4 address has its port.
+    pub fn bind(wanted: SocketAddr, all: &[SocketAddr]) -> io::Result<Self> {
+        let only_v6 = all.iter().any(|other| other.is_ipv4() && other.port() == wanted.port());
         let mut attempts_left = if wanted.port() == 0 { BIND_ATTEMPTS } else { 1 };
         loop {
-            let udp = UdpSocket::bind(wanted).await?;
+            let udp = bind_udp(wanted, only_v6)?;
             let address = udp.local_addr()?;
             attempts_left -= 1;
-            match listen(address) {
+            match bind_tcp(address, only_v6) {
                 Ok(tcp) => return Ok(Self { udp, tcp, address }),
                 Err(error) if attempts_left == 0 => return Err(error),
                 Err(_) => {}
@@ -45,24 +52,60 @@ impl DnsSockets {
         self.address
     }
 
-    /// Answers queries for ever.
-    pub async fn serve(self, zone: Zone, connections_max: usize) {
-        let zone = Arc::new(zone);
+    /// Responds to queries forever.
+    pub async fn serve(self, zone: Arc<Zone>, connections_max: usize) {
         let connections =
             accept(self.tcp, connections_max, |stream, admission| serve_connection(stream, admission, zone.clone()));
-        tokio::join!(serve_datagrams(self.udp, &zone), connections);
+        tokio::join!(serve_datagrams(Arc::new(self.udp), &zone), connections);
     }
 }
 
-async fn serve_datagrams(socket: UdpSocket, zone: &Zone) {
-    let mut query = vec![0; usize::from(DATAGRAM_LEN_MAX)];
+fn bind_udp(address: SocketAddr, only_v6: bool) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(only_v6)?;
+    }
+    if address.ip().is_unspecified() {
+        datagram::report_destinations(&socket, address.is_ipv4())?;
+    }
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+fn bind_tcp(address: SocketAddr, only_v6: bool) -> io::Result<TcpListener> {
+    if address.is_ipv4() {
+        return listen_with(TcpSocket::new_v4()?, address);
+    }
+    let socket = TcpSocket::new_v6()?;
+    SockRef::from(&socket).set_only_v6(only_v6)?;
+    listen_with(socket, address)
+}
+
+async fn serve_datagrams(socket: Arc<UdpSocket>, zone: &Arc<Zone>) {
+    let mut buffer = vec![0; usize::from(DATAGRAM_LEN_MAX)];
+    let mut deferred = JoinSet::new();
     loop {
         // An error is about one caller, who asks again.
-        let Ok((len, caller)) = socket.recv_from(&mut query).await else { continue };
+        let Ok((len, path)) = datagram::receive(&socket, &mut buffer).await else { continue };
+        let query = &buffer[..len];
+        while deferred.try_join_next().is_some() {}
+        let may_defer = deferred.len() < DEFERRED_MAX;
+
         // All datagrams share this task. A query that finds a bug in a parser must not end it.
-        if let Ok(Some(answer)) = catch_unwind(AssertUnwindSafe(|| zone.answer(&query[..len], Protocol::Udp))) {
-            let _ = socket.send_to(&answer, caller).await;
+        match catch_unwind(AssertUnwindSafe(|| zone.try_respond(query, Protocol::Udp, may_defer))) {
+            Ok(Attempt::Response(response)) => _ = datagram::send(&socket, &response, &path).await,
+            Ok(Attempt::Deferred(_)) => {
+                deferred.spawn(respond_later(socket.clone(), zone.clone(), query.to_vec(), path));
+            }
+            Ok(Attempt::Ignored) | Err(_) => {}
         }
+    }
+}
+
+async fn respond_later(socket: Arc<UdpSocket>, zone: Arc<Zone>, query: Vec<u8>, path: ReturnPath) {
+    if let Some(response) = zone.respond(&query, Protocol::Udp).await {
+        let _ = datagram::send(&socket, &response, &path).await;
     }
 }
 
@@ -82,7 +125,7 @@ async fn exchange(stream: &mut TcpStream, zone: &Zone) -> io::Result<()> {
     }
     let mut query = vec![0; usize::from(len)];
     stream.read_exact(&mut query).await?;
-    let answer = zone.answer(&query, Protocol::Tcp).ok_or(io::ErrorKind::InvalidData)?;
+    let answer = zone.respond(&query, Protocol::Tcp).await.ok_or(io::ErrorKind::InvalidData)?;
     let framed = [&(answer.len() as u16).to_be_bytes(), &answer[..]].concat();
     drop(answer);
     stream.write_all(&framed).await

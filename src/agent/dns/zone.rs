@@ -1,16 +1,20 @@
-//! From the bytes of a query to the bytes of its answer. Nothing here touches a socket.
+//! From the bytes of a query to the bytes of its response. Nothing here touches a socket.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{CNAME, NS, SOA, SRV};
+use hickory_proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
-use rand::seq::SliceRandom;
+use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+use rand::seq::IteratorRandom;
+use tokio::time::timeout;
 
-use super::question::{Question, address_label};
+use super::encoding::{PLAIN_LEN_MAX, fit};
+use super::host_cache::{HostCache, HostReader, PendingLookups};
+use super::question::{Question, address_label, strip_labels};
 use crate::catalog::{Catalogs, Host, Uncertain};
 use crate::config::Config;
 use crate::metrics::Metrics;
@@ -21,6 +25,13 @@ const TTL: u32 = 1;
 pub(super) const DATAGRAM_LEN_MAX: u16 = 8_192;
 /// No more records than this fit in a message, even over TCP.
 const RECORDS_MAX: usize = 4_096;
+/// The time for which host lookups delay a response that is useful without them. HAProxy retries a
+/// query after 1 s.
+const PARTIAL_WAIT: Duration = Duration::from_millis(500);
+/// The time for which they delay a response that has no address yet. glibc and musl wait for 5 s.
+const EMPTY_WAIT: Duration = Duration::from_secs(4);
+/// The longest chain of host names that is followed. Members can name each other's services.
+const ALIAS_DEPTH_MAX: usize = 4;
 
 /// The way by which a query came, which limits its answer.
 #[derive(Clone, Copy, Debug)]
@@ -29,11 +40,41 @@ pub(super) enum Protocol {
     Tcp,
 }
 
+/// The result of one attempt to respond.
+pub(super) enum Attempt {
+    Response(Vec<u8>),
+    /// The message gets no response.
+    Ignored,
+    /// The query should be tried again after these lookups.
+    Deferred(PendingLookups),
+}
+
+/// A host that a name leads to.
+struct Destination {
+    host: Host,
+    port: Option<u16>,
+    weight: u16,
+}
+
+impl Destination {
+    fn without_port(host: Host) -> Self {
+        Self { host, port: None, weight: 1 }
+    }
+}
+
+/// The state of one query while host names are expanded to addresses.
+struct Expansion<'a> {
+    hosts: HostReader<'a>,
+    /// The number of hosts that names in the agent's own domain have led to.
+    followed: usize,
+}
+
 /// The agent's domain. The agent is its authority, and knows no other.
 #[derive(Debug)]
 pub(crate) struct Zone {
     domain: Name,
-    datacenter: String,
+    config: Config,
+    hosts: Arc<HostCache>,
     /// `addr.DATACENTER.DOMAIN`.
     addresses: Name,
     catalogs: Catalogs,
@@ -45,37 +86,72 @@ impl Zone {
         let name = |text: String| host_name(&text).expect("the labels and lengths of a DnsName are valid");
         Self {
             domain: name(config.domain.to_string()),
-            datacenter: config.datacenter.to_string(),
+            config: config.clone(),
+            hosts: HostCache::new(config.domain.to_string()),
             addresses: name(format!("addr.{}.{}", config.datacenter, config.domain)),
             catalogs,
             metrics,
         }
     }
 
-    /// Answers a message. Returns none for a response, which could begin a loop between two
-    /// servers, and for bytes without a header.
-    pub(super) fn answer(&self, bytes: &[u8], protocol: Protocol) -> Option<Vec<u8>> {
-        let header = Header::read(&mut BinDecoder::new(bytes)).ok()?;
-        if header.metadata.message_type == MessageType::Response {
-            return None;
+    /// Responds to a message, after a bounded wait for the addresses of host names.
+    pub(super) async fn respond(&self, bytes: &[u8], protocol: Protocol) -> Option<Vec<u8>> {
+        let began = Instant::now();
+        loop {
+            match self.try_respond(bytes, protocol, began.elapsed() < EMPTY_WAIT) {
+                Attempt::Response(response) => return Some(response),
+                Attempt::Ignored => return None,
+                Attempt::Deferred(lookups) => _ = timeout(PARTIAL_WAIT, lookups.finished()).await,
+            }
         }
+    }
+
+    /// Responds without waiting. Ignores bytes without a header, and responses, which could begin a
+    /// loop between two servers.
+    pub(super) fn try_respond(&self, bytes: &[u8], protocol: Protocol, may_defer: bool) -> Attempt {
+        let header = match Header::read(&mut BinDecoder::new(bytes)) {
+            Ok(header) if header.metadata.message_type == MessageType::Query => header,
+            Ok(_) | Err(_) => return Attempt::Ignored,
+        };
         let mut response = Message::response(header.metadata.id, header.metadata.op_code);
         response.metadata = Metadata::response_from_request(&header.metadata);
         let request = Message::from_vec(bytes).ok();
-        let code = match &request {
-            Some(request) => self.fill(request, &mut response),
+        let mut expansion = Expansion { hosts: self.hosts.reader(), followed: 0 };
+        let mut code = match &request {
+            Some(request) => self.fill(request, &mut response, &mut expansion),
             None => ResponseCode::FormErr,
         };
+
+        if let Some(lookups) = expansion.hosts.finish() {
+            let has_no_address = response.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
+            let wait = if has_no_address { EMPTY_WAIT } else { PARTIAL_WAIT };
+            if may_defer && lookups.began.elapsed() < wait {
+                return Attempt::Deferred(lookups);
+            }
+            if has_no_address {
+                // Stub resolvers take a bare alias as a permanent failure.
+                response.answers.clear();
+                code = ResponseCode::ServFail;
+            }
+        }
+
+        if matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
+            response.metadata.authoritative = true;
+            if response.answers.is_empty() {
+                // Says for how long the absence may be cached (RFC 2308).
+                response.authorities.push(self.soa());
+            }
+        }
         response.metadata.response_code = code;
         self.metrics.dns_answers.get_or_create(&[("code", code_name(code))]).inc();
         let limit = match protocol {
-            Protocol::Udp => request.as_ref().map_or(512, Message::max_payload).min(DATAGRAM_LEN_MAX),
+            Protocol::Udp => request.as_ref().map_or(PLAIN_LEN_MAX, Message::max_payload).min(DATAGRAM_LEN_MAX),
             Protocol::Tcp => u16::MAX,
         };
-        fit(response, limit)
+        fit(response, limit).map_or(Attempt::Ignored, Attempt::Response)
     }
 
-    fn fill(&self, request: &Message, response: &mut Message) -> ResponseCode {
+    fn fill(&self, request: &Message, response: &mut Message, expansion: &mut Expansion) -> ResponseCode {
         if request.edns.is_some() {
             response.edns.insert(Edns::new()).set_max_payload(DATAGRAM_LEN_MAX);
         }
@@ -88,76 +164,189 @@ impl Zone {
             return ResponseCode::BADVERS;
         }
         let is_transfer = matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
-        if is_transfer || query.query_class != DNSClass::IN || !self.domain.zone_of(&query.name) {
+        if is_transfer || query.query_class != DNSClass::IN {
             return ResponseCode::Refused;
         }
-        let code = self.look_up(query, response).unwrap_or_else(|why| {
-            tracing::warn!(name = %query.name, %why, "a DNS query was answered with SERVFAIL");
-            ResponseCode::ServFail
-        });
-        if matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
-            response.metadata.authoritative = true;
-            if response.answers.is_empty() {
-                // Says for how long "there is none" may be cached (RFC 2308).
-                response.authorities.push(self.soa());
-            }
+        if !self.domain.zone_of(&query.name) {
+            response.answers.extend(self.reverse_record(query));
+            // NXDOMAIN would keep the caller from asking a server that knows the name.
+            return if response.answers.is_empty() { ResponseCode::Refused } else { ResponseCode::NoError };
         }
-        code
+        self.look_up(query, response, expansion).unwrap_or_else(|why| {
+            let code = code_when_uncertain(&why, query.query_type);
+            tracing::warn!(name = %query.name, %why, "a DNS query was answered with {}", code_name(code));
+            code
+        })
     }
 
-    fn look_up(&self, query: &Query, response: &mut Message) -> Result<ResponseCode, Uncertain> {
+    fn look_up(
+        &self,
+        query: &Query,
+        response: &mut Message,
+        expansion: &mut Expansion,
+    ) -> Result<ResponseCode, Uncertain> {
         let labels = query.name.iter().take(query.name.iter().len() - self.domain.iter().len());
+        // Resolvers randomise case and caches ignore it, so it must not affect the response.
         let name = labels.map(String::from_utf8_lossy).collect::<Vec<_>>().join(".").to_ascii_lowercase();
-        let state = self.catalogs.services.read();
-        let asked_host;
-        let targets = match Question::parse(&name, &self.datacenter) {
-            Question::Service { service, tag } => {
-                let instances = state.instances(&service, tag.as_deref().as_slice())?;
-                instances.into_iter().map(|instance| (&instance.host, Some(instance.port))).collect()
-            }
-            Question::Owner(name) => Vec::from_iter(state.owner(&name)?),
-            Question::Address(ip) => {
-                asked_host = Host::Ip(ip);
-                vec![(&asked_host, None)]
-            }
+        let destinations = match Question::parse(&name, self.config.datacenter.as_str()) {
             Question::Apex => {
                 response.answers.extend(self.apex(query.query_type));
                 return Ok(ResponseCode::NoError);
             }
             Question::Parent => return Ok(ResponseCode::NoError),
             Question::Unsupported => {
-                tracing::warn!(name = %query.name, "a DNS query was refused: there are only services and names, in one --datacenter");
-                return Ok(ResponseCode::Refused);
+                tracing::warn!(name = %query.name, "a DNS query got NXDOMAIN: there are only services, nodes and names, in one --datacenter");
+                Vec::new()
             }
-            Question::Nothing => Vec::new(),
+            question => self.destinations(question)?,
         };
-        if targets.is_empty() {
+        if destinations.is_empty() {
             return Ok(ResponseCode::NXDomain);
         }
         match query.query_type {
-            RecordType::SRV => self.add_services(&query.name, &targets, response),
-            RecordType::A | RecordType::AAAA | RecordType::ANY => add_addresses(query, &targets, response),
+            RecordType::SRV => self.add_services(&query.name, &destinations, response, expansion),
+            RecordType::A | RecordType::AAAA | RecordType::ANY => {
+                self.add_addresses(query, &destinations, response, expansion)
+            }
             // NXDOMAIN would deny the other types of this name, too.
             _ => {}
         }
         Ok(ResponseCode::NoError)
     }
 
-    /// Adds an SRV record for each target with a port, and the addresses that these records name.
-    fn add_services(&self, name: &Name, targets: &[(&Host, Option<u16>)], response: &mut Message) {
+    fn destinations(&self, question: Question) -> Result<Vec<Destination>, Uncertain> {
+        Ok(match question {
+            Question::Service { service, tag } => {
+                let state = self.catalogs.services.read();
+                let instances = state.instances(&service, tag.as_deref().as_slice())?.into_iter();
+                instances
+                    .map(|it| Destination { host: it.host.clone(), port: Some(it.port), weight: it.weight() })
+                    .collect()
+            }
+            Question::Owner(name) => {
+                let state = self.catalogs.names.read();
+                Vec::from_iter(state.owner(&name)?.map(|(host, port)| Destination {
+                    host: host.clone(),
+                    port,
+                    weight: 1,
+                }))
+            }
+            Question::Node(node) => self.node_addresses(&node)?.into_iter().map(Destination::without_port).collect(),
+            Question::Address(ip) => vec![Destination::without_port(Host::Ip(ip))],
+            Question::Apex | Question::Parent | Question::Unsupported | Question::Nothing => Vec::new(),
+        })
+    }
+
+    fn node_addresses(&self, node: &str) -> Result<BTreeSet<Host>, Uncertain> {
+        if let Some(host) = &self.config.advertise
+            && node.eq_ignore_ascii_case(&self.config.node_name)
+        {
+            return Ok([host.clone()].into());
+        }
+        let state = self.catalogs.services.read();
+        state.check_complete()?;
+        let instances = state.instances_at(node).filter(|it| it.node_name().eq_ignore_ascii_case(node));
+        Ok(instances.map(|it| it.node_address().clone()).collect())
+    }
+
+    /// Returns the PTR record for the address of a node, or else for the address of an instance.
+    fn reverse_record(&self, query: &Query) -> Option<Record> {
+        let network = query.name.parse_arpa_name().ok()?;
+        if query.query_type != RecordType::PTR || network.prefix_len() != network.max_prefix_len() {
+            return None;
+        }
+        let host = Host::Ip(network.addr());
+        let state = self.catalogs.services.read();
+        let instances = || state.instances_at(&host.to_string());
+        // The node of a member that no agent has registered is named only after its address.
+        let on_node = instances().filter(|it| *it.node_address() == host).min_by_key(|it| it.details.is_none());
+        let name = if self.config.advertise.as_ref() == Some(&host) {
+            format!("{}.node", self.config.node_name)
+        } else if let Some(node) = on_node.map(|it| it.node_name()).filter(|node| !node.contains(':')) {
+            format!("{node}.node")
+        } else {
+            format!("{}.service", instances().find(|it| it.host == host)?.service)
+        };
+        let name = host_name(&format!("{name}.{}.{}", self.config.datacenter, self.config.domain))?;
+        Some(Record::from_rdata(query.name.clone(), TTL, RData::PTR(PTR(name))))
+    }
+
+    /// Adds the known addresses of a host to `ips`. A name in the agent's domain is looked up in
+    /// the copy, because the machine's resolver would only send it back here.
+    fn expand(&self, host: &Host, depth: usize, expansion: &mut Expansion, ips: &mut BTreeSet<IpAddr>) {
+        let name = match host {
+            Host::Ip(ip) => {
+                ips.insert(*ip);
+                return;
+            }
+            Host::Name(name) if depth < ALIAS_DEPTH_MAX && host_name(name).is_some() => name.to_ascii_lowercase(),
+            Host::Name(_) => return,
+        };
+        let hosts = match strip_labels(&name, self.config.domain.as_str()) {
+            None => expansion.hosts.get(&name),
+            Some(_) if expansion.followed >= RECORDS_MAX => return,
+            Some(local) => {
+                let question = Question::parse(local, self.config.datacenter.as_str());
+                // A tag that matches nothing still costs a pass over its service.
+                if let Question::Service { service, tag: Some(_) } = &question {
+                    expansion.followed +=
+                        self.catalogs.services.read().instances(service, &[]).map_or(0, |all| all.len());
+                }
+                let destinations = self.destinations(question).unwrap_or_default();
+                expansion.followed += destinations.len();
+                destinations.into_iter().map(|it| it.host).collect()
+            }
+        };
+        hosts.iter().for_each(|host| self.expand(host, depth + 1, expansion, ips));
+    }
+
+    /// Adds each address of the type that was asked for, once.
+    fn add_addresses(
+        &self,
+        query: &Query,
+        destinations: &[Destination],
+        response: &mut Message,
+        expansion: &mut Expansion,
+    ) {
+        let record = |data| Record::from_rdata(query.name.clone(), TTL, data);
+        let hosts = destinations.iter().map(|it| &it.host).collect::<BTreeSet<_>>();
+        let mut ips = BTreeSet::new();
+        hosts.iter().for_each(|host| self.expand(host, 0, expansion, &mut ips));
+
+        // The caller's resolver may know a host that this machine cannot resolve. A name has either
+        // one alias or addresses (RFC 1034).
+        if ips.is_empty() {
+            let aliases = hosts.iter().filter_map(|host| host_name(&host.to_string()));
+            let alias = aliases.filter(|alias| *alias != query.name).choose(&mut rand::rng());
+            response.answers.extend(alias.map(|alias| record(RData::CNAME(CNAME(alias)))));
+        }
+        let is_wanted = |data: &RData| query.query_type == RecordType::ANY || data.record_type() == query.query_type;
+        response.answers.extend(ips.into_iter().map(RData::from).filter(is_wanted).take(RECORDS_MAX).map(record));
+    }
+
+    /// Adds an SRV record for each destination with a port, and the addresses of their targets.
+    fn add_services(
+        &self,
+        name: &Name,
+        destinations: &[Destination],
+        response: &mut Message,
+        expansion: &mut Expansion,
+    ) {
         let mut added = BTreeSet::new();
-        for (host, port) in targets.iter().take(RECORDS_MAX) {
+        for Destination { host, port, weight } in destinations.iter().take(RECORDS_MAX) {
             let target = match host {
                 Host::Ip(ip) => self.address_name(*ip),
                 Host::Name(name) => host_name(name),
             };
             let (Some(target), Some(port)) = (target, port) else { continue };
-            if let Host::Ip(ip) = host
-                && added.insert(ip)
-            {
-                response.additionals.push(Record::from_rdata(target.clone(), TTL, RData::from(*ip)));
+            if added.insert(host) && response.additionals.len() < RECORDS_MAX {
+                let mut ips = BTreeSet::new();
+                self.expand(host, 0, expansion, &mut ips);
+                let records = ips.into_iter().map(|ip| Record::from_rdata(target.clone(), TTL, RData::from(ip)));
+                response.additionals.extend(records);
             }
-            response.answers.push(Record::from_rdata(name.clone(), TTL, RData::SRV(SRV::new(1, 1, *port, target))));
+            let data = RData::SRV(SRV::new(1, *weight, *port, target));
+            response.answers.push(Record::from_rdata(name.clone(), TTL, data));
         }
     }
 
@@ -185,56 +374,21 @@ impl Zone {
     }
 }
 
-/// Adds each address of the kind that was asked for, once.
-fn add_addresses(query: &Query, targets: &[(&Host, Option<u16>)], response: &mut Message) {
-    let record = |data| Record::from_rdata(query.name.clone(), TTL, data);
-    let (mut ips, mut alias) = (BTreeSet::new(), None);
-    for (host, _) in targets {
-        match host {
-            Host::Ip(ip) => drop(ips.insert(*ip)),
-            Host::Name(name) => alias = alias.or_else(|| host_name(name)),
-        }
-    }
-    // A name has either one alias or addresses (RFC 1034).
-    if ips.is_empty() {
-        response.answers.extend(alias.map(|alias| record(RData::CNAME(CNAME(alias)))));
-    }
-    let is_wanted = |data: &RData| query.query_type == RecordType::ANY || data.record_type() == query.query_type;
-    response.answers.extend(ips.into_iter().map(RData::from).filter(is_wanted).take(RECORDS_MAX).map(record));
+/// Chooses the response for a name that the copy lacks, but that the registry may have.
+///
+/// A search list sends the short names of other domains here, and musl tries the next domain only
+/// after NXDOMAIN. So an address is denied unless a caller may still be using one (protocol G1).
+fn code_when_uncertain(why: &Uncertain, kind: RecordType) -> ResponseCode {
+    let may_be_in_use = match why {
+        Uncertain::Incomplete(_) | Uncertain::NoLongerReadable(_) => true,
+        Uncertain::OutOfDate(_) | Uncertain::NotWatched(_) | Uncertain::NotReadable(_) => false,
+    };
+    let is_address = matches!(kind, RecordType::A | RecordType::AAAA);
+    if is_address && !may_be_in_use { ResponseCode::NXDomain } else { ResponseCode::ServFail }
 }
 
 fn host_name(text: &str) -> Option<Name> {
     Name::from_labels(text.trim_end_matches('.').split('.').map(str::as_bytes)).ok()
-}
-
-/// Encodes a response in at most `limit` bytes.
-///
-/// Whole answers are shuffled, since most programs take the first record. An answer that is too
-/// long always has the same records: HAProxy does not ask again by TCP, and would drop and add
-/// servers all the time.
-fn fit(mut response: Message, limit: u16) -> Option<Vec<u8>> {
-    let in_order = response.answers.clone();
-    response.answers.shuffle(&mut rand::rng());
-    if let (bytes, true) = encode(&response, limit)? {
-        return Some(bytes);
-    }
-    // A resolver can ask for these itself, so their absence is no truncation (RFC 2181, section 9).
-    response.additionals.clear();
-    if let (bytes, true) = encode(&response, limit)? {
-        return Some(bytes);
-    }
-    response.answers = in_order;
-    Some(encode(&response, limit)?.0)
-}
-
-/// Encodes as many records as fit, and says whether those were all.
-fn encode(response: &Message, limit: u16) -> Option<(Vec<u8>, bool)> {
-    let mut bytes = Vec::with_capacity(512);
-    let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(limit);
-    response.emit(&mut encoder).ok()?;
-    let is_whole = !Header::read(&mut BinDecoder::new(&bytes)).ok()?.metadata.truncation;
-    Some((bytes, is_whole))
 }
 
 /// Returns the name that `dig` prints for a code that the agent sends.

@@ -112,10 +112,8 @@ impl Registrar {
     /// Returns whether the copy is known to show an instance differently from how it is wanted.
     fn differs(&self, key: &InstanceKey, wanted: &WantedMembers) -> bool {
         let (group, member) = key;
-        let expected = wanted.get(key).and_then(|(_, meta)| Instance::parse(member, meta));
-        let state = self.catalog.read();
-        let listed = state.instances(group.as_str(), &[]);
-        listed.is_ok_and(|listed| listed.into_iter().find(|it| it.member == *member) != expected.as_ref())
+        let expected = wanted.get(key).and_then(|(_, meta)| Instance::parse(group, member, meta));
+        self.catalog.read().instance(group, member).is_ok_and(|listed| listed != expected.as_ref())
     }
 
     /// Calls a function that may change the table, and wakes the tasks if it has.

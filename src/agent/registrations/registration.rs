@@ -70,7 +70,7 @@ impl ServiceDefinition {
 
     /// Returns the service as the catalog would have it, without checks.
     pub fn instance(&self, config: &Config) -> Option<Instance> {
-        Instance::parse(&self.key().ok()?.1, &self.member_meta(config, Vec::new()).ok()?)
+        Instance::parse(&self.name, &self.key().ok()?.1, &self.member_meta(config, Vec::new()).ok()?)
     }
 }
 

@@ -24,7 +24,7 @@ fn assert_lists(agent: &Agent, members: &[&str]) {
 #[track_caller]
 fn assert_uncertain(agent: &Agent, service: &str, reason: &str) {
     assert_error(&agent.get(&format!("/v1/health/service/{service}")), 500, reason);
-    assert_eq!(agent.code(&format!("{service}.service.quorate"), RecordType::A), ResponseCode::ServFail);
+    assert_eq!(agent.code(&format!("{service}.service.quorate"), RecordType::SRV), ResponseCode::ServFail);
 }
 
 #[track_caller]
@@ -64,7 +64,7 @@ fn wait_new_cluster(agent: &Agent) {
 }
 
 #[test]
-fn without_servers_the_copy_stays_in_both_modes_and_denies_nothing() {
+fn without_servers_the_copy_stays_in_both_modes_and_denies_only_unknown_addresses() {
     let (mut nodes, agents) = agents_of_both_modes();
     agents.iter().for_each(|agent| assert_absent(agent, "db"));
     nodes.kill(0);
@@ -72,8 +72,9 @@ fn without_servers_the_copy_stays_in_both_modes_and_denies_nothing() {
         agent.wait_current(false);
         assert_lists(agent, &WEB);
         assert_uncertain(agent, "db", "may be out of date");
-        assert_eq!(agent.code("blue.web.service.quorate", RecordType::A), ResponseCode::ServFail);
-        assert_eq!(agent.code("db.name.quorate", RecordType::A), ResponseCode::ServFail);
+        assert_eq!(agent.code("db.service.quorate", RecordType::A), ResponseCode::NXDomain);
+        assert_eq!(agent.code("blue.web.service.quorate", RecordType::SRV), ResponseCode::ServFail);
+        assert_eq!(agent.code("db.name.quorate", RecordType::SRV), ResponseCode::ServFail);
         assert_eq!(agent.get("/v1/catalog/services").header("X-Consul-Knownleader"), Some("false"));
         assert_eq!(agent.get("/readyz").status, 200);
         // Keys are never answered from the copy.
@@ -158,7 +159,7 @@ fn members_that_do_not_come_back_leave_the_copy_in_the_end() {
 }
 
 #[test]
-fn the_copy_follows_the_majority_and_a_minority_denies_nothing() {
+fn the_copy_follows_the_majority_and_a_minority_returns_no_empty_list() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let ports = [0, 1, 2].map(|at| nodes.http_port(at));
     let (moves, stays) = (Agent::start(&ports[..2], &[]), Agent::start(&ports[..1], &[]));
@@ -191,7 +192,8 @@ fn a_group_outside_the_prefixes_gets_an_error() {
     agent.wait_members("web", &WEB);
     assert_absent(&agent, "mailer");
     assert_uncertain(&agent, "db", "--prefix");
-    assert_eq!(agent.code("db.name.quorate", RecordType::A), ResponseCode::ServFail);
+    assert_eq!(agent.code("db.service.quorate", RecordType::A), ResponseCode::NXDomain);
+    assert_eq!(agent.code("db.name.quorate", RecordType::SRV), ResponseCode::ServFail);
     assert_eq!(agent.get("/v1/catalog/services").body, r#"{"web":[]}"#);
     assert!(agent.write("PUT /v1/kv/db", "keys are not limited"));
 }
@@ -209,6 +211,7 @@ fn a_group_outside_the_rights_gets_an_error_also_after_they_have_changed() {
         agent.wait_members("web", &WEB[..1]);
         assert_absent(agent, "web2");
         assert_uncertain(agent, "db", "may not read");
+        assert_eq!(agent.code("db.service.quorate", RecordType::A), ResponseCode::NXDomain);
     }
 
     node.rewrite(&[&writer.line, &reader.line.replace(r#"["web"]"#, r#"["db"]"#)]);
@@ -219,6 +222,7 @@ fn a_group_outside_the_rights_gets_an_error_also_after_they_have_changed() {
             members.is_err_and(|why| why.contains("may not read"))
         });
         assert_uncertain(agent, "web", "may not read");
+        assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::ServFail);
         // It joined before the agent had the right, so no change reports it.
         agent.wait_members("db", &WEB[1..2]);
     }

@@ -108,6 +108,7 @@ fn an_agent_that_cannot_start_says_which_flag_to_change() {
         (&["--dns", &tcp_taken], 3, "pass --dns off"),
         (&["--dns", &udp_taken], 3, "pass --dns off"),
         (&["--dns", "off", "--consul", "off"], 64, "nothing to serve"),
+        (&["--dns", "off,127.0.0.1:0"], 64, "both an address and off"),
         (&["--dns", "8600"], 64, "IP:PORT"),
         (&["--memory", "32MiB"], 64, "from 64MiB up"),
         (&["--domain", "a..b"], 64, "such as consul"),
