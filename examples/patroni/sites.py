@@ -58,18 +58,23 @@ def without_root():
 
 
 class Database:
-    """One PostgreSQL server under Patroni. The other site reaches it through `network`."""
+    """One PostgreSQL server under Patroni. The other site reaches it through `network`.
 
-    def __init__(self, box, name, agent, password, settings):
+    `settings` adds to Patroni's `bootstrap.dcs`, and `consul` to its section of that name.
+    """
+
+    def __init__(self, box, name, agent, password, settings, consul=None):
         self._box, self._password, self.name = box, password, name
         self._port, self._url = box.port(), f"http://127.0.0.1:{box.port()}"
         self.network = Network(box, [f"http://127.0.0.1:{self._port}", self._url])
         sql_proxy, api_proxy = (url.removeprefix("http://") for url in self.network.urls)
+        self.address = sql_proxy
         self._home = box.dir / name
         self._home.mkdir(mode=0o700)
 
         config = yaml.safe_load(CONFIG.read_text())
         config["name"] = name
+        config["consul"] |= consul or {}
         config["consul"]["host"] = agent.address
         config["bootstrap"]["dcs"] |= settings
         config["restapi"] = {"listen": self._url.removeprefix("http://"), "connect_address": api_proxy}

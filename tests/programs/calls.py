@@ -4,6 +4,8 @@ The lines of calls.txt:
 
     METHOD PATH [BODY]       A call below /v1/. BODY has Python's escapes; `x*9` is nine times x.
     START PATH               Starts a blocking GET, and FINISH waits for its answer.
+    AWAIT PATH PATTERN       Repeats a GET until its body matches the regular expression.
+    REGISTER BODY            Short for `PUT agent/service/register BODY`.
     JOIN GROUP MEMBER META   Adds an instance, in each system's own way. LEAVE removes one.
     DIG NAME TYPE [OPTION]   A question to DNS.
 
@@ -15,9 +17,11 @@ A line may end with one of these:
 
 import json
 import re
+import threading
 import time
 from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from string import Template
 
@@ -25,11 +29,13 @@ from harness import dig, http, until
 
 Call = namedtuple("Call", "number verb rest variable status difference")
 
-# The name of the real Consul's own node.
+# The node name of both the real Consul and the agent.
 NODE = "reference"
 # Seconds for a blocking read to arrive. A late one gets the same answer, but proves less.
 ARRIVAL = 0.3
 HEADERS = ["Content-Type", "X-Consul-KnownLeader"]
+# Maps whose keys are data or describe Consul's internals. No client can rely on a particular key.
+FREE_FORM = re.compile(r"\.(DebugConfig|Stats|(Node|Service)?Meta|Member\.Tags)$")
 LINE = re.compile(r"(\w+) *(.*?) *(?:> (\w+)|! (\w+) (.+))?")
 
 
@@ -39,22 +45,66 @@ def script():
     return [Call(number, *LINE.fullmatch(line).groups()) for number, line in numbered]
 
 
+def missing_fields(expected, got, path=""):
+    """Returns the paths in Consul's JSON value that `got` lacks, or has with another type.
+
+    Consul's `null` stands for an empty list, map or string of bytes, and does not tell which.
+    """
+    if expected is None:
+        return []
+    if type(expected) is not type(got) and {type(expected), type(got)} != {int, float}:
+        return [path]
+    missing = []
+    if isinstance(expected, list):
+        # The lengths are compared with the values.
+        for index, pair in enumerate(zip(expected, got)):
+            missing += missing_fields(*pair, f"{path}.{index}")
+    elif isinstance(expected, dict) and not FREE_FORM.search(path):
+        for key, value in expected.items():
+            child = f"{path}.{key}"
+            missing += missing_fields(value, got[key], child) if key in got else [child]
+    return missing
+
+
+class _StatusHandler(BaseHTTPRequestHandler):
+    """The target of HTTP checks. It responds to `/429` with status 429, and so on."""
+
+    def do_GET(self):
+        self.send_response(int(self.path[1:]))
+        self.send_header("Location", "/200")
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
 class Player:
     """Makes the calls at one system. A subclass has `join` and `leave`."""
 
     def __init__(self, box, system):
         self._box, self.system = box, system
         self._variables = {"nobody": "adf4238a-882b-9ddc-4a9d-5b6758e4159e", "long": "k" * 600}
+        web = box.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), _StatusHandler))
+        threading.Thread(target=web.serve_forever, daemon=True).start()
+        box.callback(web.shutdown)
+        self._variables["web"] = f"127.0.0.1:{web.server_port}"
+        self._variables["closed"] = f"127.0.0.1:{box.port()}"
         self._sessions = {}
         self._indexes = {}
         self._background = box.enter_context(ThreadPoolExecutor(1))
         self._started = None
         self.last_path = ""
+        self.last_json = None
 
     def play(self, call):
         """Returns the fields of the answer, by their paths."""
         rest = Template(call.rest).substitute(self._variables)
+        self.last_json = None
         match call.verb:
+            case "REGISTER":
+                return self._fields(call, *self._http("PUT", "agent/service/register", rest))
+            case "AWAIT":
+                return self._fields(call, *self._await(call, *rest.split(" ", 1)))
             case "START":
                 self._started = self._background.submit(self._http, "GET", rest)
                 time.sleep(ARRIVAL)
@@ -76,6 +126,13 @@ class Player:
         began = time.monotonic()
         answer = http(f"{self.system.url}/v1/{path}", method, body or None)
         return path, answer, time.monotonic() - began
+
+    def _await(self, call, path, pattern):
+        def matching():
+            _, response, _ = result = self._http("GET", path)
+            return re.search(pattern, response.body.decode()) and result
+
+        return until(f"line {call.number} at {type(self.system).__name__}", matching)
 
     def _change_catalog(self, group, member, meta=None):
         def listed():
@@ -102,20 +159,26 @@ class Player:
             fields["has waited"] = seconds >= float(wait[1]) / (1000 if wait[2] == "ms" else 1)
         if answer.status in (200, 404):
             fields["has an index"] = int(index or 0) > 0
-        if answer.status != 200:
+        if answer.status == 301:
+            return {**fields, "Location": answer.headers["Location"]}
+        # The status of these responses is the health of a service.
+        if answer.status != 200 and not path.startswith("agent/health/"):
             # Patroni looks for these words. No other text of an error is compared.
             return {**fields, "invalid session": answer.body.startswith(b"invalid session")}
         fields |= {header: answer.headers[header] for header in HEADERS}
         fields["has a last contact"] = "X-Consul-LastContact" in answer.headers
         if "json" not in answer.headers.get("Content-Type", ""):
             return {**fields, "body": answer.body}
-        body = answer.json()
+        body = json.loads(answer.body)
         if path.startswith("kv/") and "keys" not in path and isinstance(body, list):
             if "recurse" not in path:
                 fields["index is ModifyIndex"] = index == str(body[0]["ModifyIndex"])
             body = [self._count_indexes(entry) for entry in body]
         elif re.match(r"catalog/(services|nodes)|health/state", path):
             body = _without_servers(body)
+        elif path.startswith("catalog/node/") and body:
+            body["Services"].pop("consul", None)
+        self.last_json = body
         named = {key: self._sessions.get(value, value) for key, value in _flatten("", body).items()}
         return fields | named
 
@@ -136,7 +199,12 @@ class ConsulPlayer(Player):
         service |= {"Tags": meta.pop("tags", []), "Meta": meta}
         check = {"CheckID": f"service:{group}:{member}", "Name": "Member of its group"}
         check |= {"Status": "passing", "ServiceID": member}
-        self._put("register", {"Node": host, "Address": host, "Service": service, "Check": check})
+        # A Consul agent adds these addresses by itself, but `catalog/register` does not.
+        tags = ["lan_ipv6", "wan_ipv6"] if ":" in host else ["lan_ipv4", "wan_ipv4"]
+        service["TaggedAddresses"] = dict.fromkeys(tags, {"Address": host, "Port": port})
+        node = {"Node": host, "Address": host}
+        node["TaggedAddresses"] = dict.fromkeys(["lan", "wan", *tags], host)
+        self._put("register", {**node, "Service": service, "Check": check})
 
     def leave(self, group, member):
         self._put("deregister", {"Node": _host_and_port(member)[0], "ServiceID": member})
@@ -172,7 +240,7 @@ def _without_servers(body):
     """Removes Consul's own service and node. Sorts tags and checks, whose order means nothing."""
     if isinstance(body, dict):
         return {service: sorted(tags) for service, tags in body.items() if service != "consul"}
-    others = [each for each in body if each["Node"] != NODE]
+    others = [each for each in body if each["Node"] != NODE or each.get("ServiceID")]
     return sorted(others, key=lambda each: each.get("CheckID", ""))
 
 

@@ -47,7 +47,8 @@ def program(name):
     if name == "quorate":
         return os.environ["QUORATE_PROGRAM"]
     installed = os.environ.get("QUORATE_PROGRAMS", ROOT / "target/programs")
-    path = f"{installed}/conda/bin:{installed}/venv/bin:{os.environ['PATH']}:/usr/sbin"
+    directories = [f"{installed}/{each}/bin" for each in ["conda", "registration", "venv"]]
+    path = ":".join([*directories, os.environ["PATH"], "/usr/sbin"])
     found = shutil.which(name, path=path)
     if found is None:
         raise RuntimeError(f"{name} is missing: tests/programs/install says where it comes from")
@@ -86,7 +87,12 @@ class Answer(namedtuple("Answer", "status headers body")):
         return json.loads(self.body) if self.status < 300 else None
 
 
-_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    def redirect_request(self, *_):
+        return None
+
+
+_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirects)
 
 
 def http(url, method="GET", body=None, headers=None, timeout=30):
@@ -304,18 +310,24 @@ class Network:
     """A TCP proxy for each of some URLs. A client that uses `urls` instead can be cut off."""
 
     def __init__(self, box, urls):
+        self._box = box
         self._passes = threading.Event()
         self._passes.set()
         self._refuses = False
         self._sockets = set()
         self.urls = []
         for url in urls:
-            listener = box.enter_context(socket.create_server(("127.0.0.1", 0)))
-            box.callback(_shut_down, listener)
-            self.urls.append(f"http://127.0.0.1:{listener.getsockname()[1]}")
             host, port = url.removeprefix("http://").split(":")
-            _background(self._accept, listener, (host, int(port)))
+            proxy_port = self.forward(("127.0.0.1", 0), (host, int(port)))
+            self.urls.append(f"http://127.0.0.1:{proxy_port}")
         box.callback(self.refuse)
+
+    def forward(self, address, target):
+        """Adds a proxy from `address` to `target`, each a host and a port. Returns its port."""
+        listener = self._box.enter_context(socket.create_server(address))
+        self._box.callback(_shut_down, listener)
+        _background(self._accept, listener, target)
+        return listener.getsockname()[1]
 
     def cut(self):
         """Silently holds all traffic back, as a network does that drops packets."""
@@ -379,6 +391,7 @@ class Agent:
         self.url = f"http://{self.address}"
         self._flags = ["--mode", mode, "--endpoints", ",".join(urls), *flags]
         self._flags += ["--consul", self.address, "--dns", f"127.0.0.1:{self.dns_port}"]
+        self._flags += ["--registrations", box.dir / f"registrations-{self.port}.json"]
         self.start(wait)
 
     def start(self, wait=True):

@@ -88,10 +88,6 @@ class Clients(ProgramTest):
         service.leave()
         until("empty lists again", lambda: [len(last()) for last in lists] == [0, 0, 0, 0])
 
-    def test_consul_services_register_says_what_to_use_instead(self):
-        refused = self.consul("services", "register", "-name=web", check=False)
-        self.assertRegex(refused.stderr, "quorate run.*--check")
-
     def test_py_consul_works_as_printed(self):
         source = printed("python", "import consul", {8500: self.agent.port})
         output = self.box.run(sys.executable, "-c", source).stdout
@@ -224,17 +220,23 @@ class Locks(ProgramTest):
         until("both run", lambda: [machine for machine, *_ in self.starts()] == ["a", "b"])
 
 
-# Fields that differ in many answers: the name of the difference, the calls, and the fields.
+# Values that differ in many responses: the name of the difference, the requests, and the fields.
+# No rule excuses a field that is missing or has another type.
 # Differences of single calls are marked in calls.txt.
 FIELDS = [
-    ("Facts about the agent", "agent/self", r"^\.(?!Config\.Datacenter$)"),
+    ("Facts about the agent", "agent/self", r"^\.(?!(Config\.(Datacenter|NodeName)|Member\.Addr)$)"),
     ("Facts about the agent", "status/leader", r"^$"),
+    ("Facts about the agent", "status/peers", r"^\.\d$"),
     ("CreateIndex and LockIndex", "kv/", r"\.(CreateIndex|LockIndex)$"),
     ("Type of a raw value", r"kv/[^&]*\?raw", r"^Content-Type$"),
-    ("Fields of a session", "session/", r"\.(Name|Node|TTL|\w+Checks(\.0)?|\w+Index)$"),
-    ("Fields of the catalog", "catalog/|health/", r"\.(CreateIndex|ModifyIndex|Type|Definition)$"),
-    ("Fields of the catalog", "catalog/|health/", r"(Proxy\.\w+|Connect|Kind|EnableTagOverride)$"),
-    ("Fields of the catalog", "catalog/|health/", r"(\d|Node)\.(ID|(Node)?Meta|TaggedAddresses)$"),
+    ("Fields of a session", "session/", r"\.(Name|TTL|\w+Checks(\.0)?|\w+Index)$"),
+    ("Fields of the catalog", "catalog/|health/", r"\.(CreateIndex|ModifyIndex)$"),
+    ("Fields of the catalog", "catalog/|health/", r"^(\.\d|(\.\d)?\.Node)\.ID$"),
+    ("Fields of the catalog", "catalog/|health/", r"Meta(\.consul-network-segment)?$"),
+    ("Fields of local services", "agent/service/", r"^\.ContentHash$"),
+    ("Fields of local services", "agent/health/", r"\.Checks\.\d\.(Type|ServiceTags)$"),
+    ("Output of a check", "health/", r"\.Output$"),
+    ("Output of a check", "agent/checks", r"^\.service:site\.Output$"),
 ]
 
 
@@ -245,6 +247,13 @@ class BesideConsul(ProgramTest):
         allowed = {call.difference for call in calls.script()} | {name for name, *_ in FIELDS}
         self.assertEqual(set(re.findall(r"^\| \*\*(.+?)\*\*", section, re.M)), allowed - {None})
 
+    def test_a_missing_field_or_another_type_is_detected(self):
+        node = {"TaggedAddresses": {"wan": "a"}, "Meta": {"free": ""}, "Tags": None, "Port": 1}
+        other = {"TaggedAddresses": {}, "Meta": {}, "Port": True}
+        missing = [".0.TaggedAddresses.wan", ".0.Tags", ".0.Port"]
+        self.assertEqual(calls.missing_fields([node], [other]), missing)
+        self.assertEqual(calls.missing_fields(node, node | {"Meta": None}), [".Meta"])
+
     def test_cp_answers_as_consul_does(self):
         self.compare("cp")
 
@@ -254,7 +263,8 @@ class BesideConsul(ProgramTest):
     def compare(self, mode):
         cluster = Cluster(self.box)
         # In `ap` a key is compared and set at one server only, so both use the same one.
-        agent = Agent(self.box, mode, cluster.urls[:1], ["--domain", "consul"])
+        flags = ["--domain", "consul", "--node-name", calls.NODE, "--advertise", "127.0.0.1"]
+        agent = Agent(self.box, mode, cluster.urls[:1], flags)
         ours = calls.AgentPlayer(self.box, agent, f"{cluster.urls[0]}/v1/{mode}")
         theirs = calls.ConsulPlayer(self.box, Consul(self.box, ["-node", calls.NODE]))
         wrong, unused = [], set(FIELDS)
@@ -268,6 +278,11 @@ class BesideConsul(ProgramTest):
                     different -= allowed
                     unused -= {rule} if allowed else set()
             where = f"calls.txt:{call.number} {call.verb} {call.rest}"
+            # A body of `null` means "not found", which calls.txt has to mark as a difference.
+            is_absent = call.difference and ours.last_json is None
+            if expected.get("status") == got.get("status") and not is_absent:
+                if missing := calls.missing_fields(theirs.last_json, ours.last_json):
+                    wrong.append(f"{where}: missing, or of another type: {missing}")
             if call.difference is None and different:
                 shown = ["status"] if "status" in different else sorted(different)[:8]
                 pairs = {key: (expected.get(key, ...), got.get(key, ...)) for key in shown}
