@@ -15,7 +15,7 @@ use crate::consul::{self, ConsulApi};
 use crate::dns::{DnsSockets, Zone};
 use crate::listener::listen;
 use crate::metrics::Metrics;
-use crate::registrations::{LocalRegistration, Registrar, RegistrationFile};
+use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations};
 
 /// An agent whose ports are open.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ struct ConsulPort {
     listener: TcpListener,
     address: SocketAddr,
     file: RegistrationFile,
-    saved: Vec<LocalRegistration>,
+    saved: SavedRegistrations,
 }
 
 impl ConsulPort {

@@ -16,7 +16,7 @@ use quorate_server::{LogFormat, STDOUT, cgroup_limit, host_pattern, number};
 use serde_json::json;
 
 use super::Exit;
-use super::connect::{self, Servers};
+use super::connect::{Servers, UsageError};
 use super::health::agent_readiness;
 use super::serve::{raise_descriptor_limit, stop_signal};
 use super::systemd::{self, SystemdArgs};
@@ -129,15 +129,22 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         has_certificate: args.servers.has_certificate(),
         memory,
     };
-    let client = args.servers.client(args.mode, Duration::from_millis(args.timeout_ms));
-    connect::run(client.map(|client| async {
+    let client = match args.servers.client(args.mode, Duration::from_millis(args.timeout_ms)) {
+        Ok(client) => client,
+        Err(UsageError(why)) => return Ok(super::usage(&why)),
+    };
+    let runtime = super::runtime()?;
+    let result = runtime.block_on(async {
         tokio::select! {
             // First, so that a signal right after the line with the addresses is caught.
             biased;
             () = stop_signal() => Ok(Exit::Yes),
             result = serve(client, config, args.systemd.ready_timeout()) => result,
         }
-    }))
+    });
+    // Waiting for the DNS lookup of a check could make a restart outlast the agent's leases.
+    runtime.shutdown_background();
+    result
 }
 
 async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyhow::Result<Exit> {

@@ -7,6 +7,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use hyper::header::{HeaderName, HeaderValue};
 use jiff::SignedDuration;
 use quorate_agent::{HealthProbe, HealthStatus, HealthTracker, HttpProbe, Redirects, Thresholds};
@@ -26,7 +27,7 @@ pub(super) struct RunCheckArgs {
     #[arg(long, value_name = "URL", value_parser = parse_probe, group = "probe")]
     check: Option<HealthProbe>,
     /// Be in the group only while this shell command exits with 0
-    #[arg(long, value_name = "COMMAND", group = "probe")]
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new(), group = "probe")]
     check_command: Option<String>,
     /// A header for an HTTP check (repeat for more)
     #[arg(long, value_name = "NAME: VALUE", value_parser = parse_header)]
@@ -118,7 +119,7 @@ impl ProgramProbe {
             Self::Command(shell, script) => match timeout(limit, shell.run(script)).await {
                 Ok(Ok(status)) if status.success() => Ok(()),
                 Ok(Ok(status)) => Err(format!("the check command failed ({status}); run it by hand to see why")),
-                Ok(Err(why)) => Err(format!("cannot start /bin/sh for the check command: {why}")),
+                Ok(Err(why)) => Err(format!("cannot run the check command: {why:#}")),
                 Err(_) => Err(format!("the check command was killed after {limit:?}, which is --check-period")),
             },
         }

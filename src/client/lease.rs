@@ -32,6 +32,15 @@ impl Client {
         Lease::start(self, ttl, Recovery::BindAgain).await
     }
 
+    /// Continues the [membership lease](Client::membership_lease) of a process that has stopped.
+    /// Its entries stay, but only those that are joined again through the result are restored.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the lease has expired, or belongs to another credential.
+    pub async fn resume_membership_lease(&self, id: &LeaseId, ttl: Duration) -> Result<Lease, Error> {
+        LeaseRenewer::resume(self, id, ttl).await.map(Lease::run)
+    }
+
     /// Creates a lease that keeps itself alive, and is not replaced in either mode. Its id never
     /// changes, and its names are never registered again. In `ap` it is also lost when a sure
     /// server lacks it and no other server has it.
@@ -71,8 +80,12 @@ pub(super) struct BoundEntry {
 
 impl Lease {
     pub(super) async fn start(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
-        let renewer = Arc::new(LeaseRenewer::create(client, ttl, recovery).await?);
-        Ok(Self { task: tokio::spawn(renewer.clone().run()), renewer })
+        LeaseRenewer::create(client, ttl, recovery).await.map(Self::run)
+    }
+
+    fn run(renewer: LeaseRenewer) -> Self {
+        let renewer = Arc::new(renewer);
+        Self { task: tokio::spawn(renewer.clone().run()), renewer }
     }
 
     /// Returns the present id. It changes when the lease is replaced, and only entries that were

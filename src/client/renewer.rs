@@ -64,7 +64,7 @@ pub(super) struct LeaseRenewer {
     unsure_server: watch::Sender<Option<(Position, Standing)>>,
 }
 
-/// A lease that a server has just created.
+/// A lease that a server has just created or confirmed.
 struct NewLease {
     id: LeaseId,
     ttl: Duration,
@@ -125,7 +125,19 @@ impl LeaseRenewer {
             // The other lease binds nothing, and ends by itself.
             new = NewLease::create(&client.within(left()), ttl).await?;
         }
-        Ok(Self {
+        Ok(Self::of(client, new, recovery))
+    }
+
+    /// Takes over a lease that has this ttl, and that its creator no longer keeps alive.
+    pub async fn resume(client: &Client, id: &LeaseId, ttl: Duration) -> Result<Self, Error> {
+        let sent = client.world().now();
+        let reply = client.keep_alive(id, &[]).await?;
+        let validity = LeaseValidity::new(sent, Duration::from_millis(reply.expires_in_ms));
+        Ok(Self::of(client, NewLease { id: id.clone(), ttl, validity, unsure_server: None }, Recovery::BindAgain))
+    }
+
+    fn of(client: &Client, new: NewLease, recovery: Recovery) -> Self {
+        Self {
             client: client.clone(),
             recovery,
             ttl: new.ttl,
@@ -137,7 +149,7 @@ impl LeaseRenewer {
             bindings: Mutex::new(Bindings::new(recovery)),
             renewed: Notify::new(),
             unsure_server: watch::Sender::new(None),
-        })
+        }
     }
 
     /// Keeps the lease and its entries, until the lease is lost for good.

@@ -99,9 +99,10 @@ fn a_check_can_be_a_tcp_connection_or_a_command() {
     until("it has left", || !is_member(port));
     drop(run);
 
-    // Once the file `hang` exists, the command waits for a child that never ends.
+    // Once the file `hang` exists, the command waits for a child in another process group.
     let dir = temporary();
-    let check = format!("cd {}; test ! -e hang || {{ sleep 1000 & echo $! >> pids; wait; }}", dir.path().display());
+    let check =
+        format!("cd {}; test ! -e hang || {{ setsid sleep 1000 & echo $! >> pids; wait; }}", dir.path().display());
     let _run = Run::start(port, &[&quick[..], &["--check-command", &check]].concat(), "exec sleep 1000");
     until("it has joined", || is_member(port));
     fs::write(dir.path().join("hang"), "").unwrap();

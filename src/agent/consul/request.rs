@@ -80,7 +80,7 @@ impl ConsulRequest {
             let decode = |text| unquote_parameter(text).map(String::from).map_err(bad_url);
             parameters.push((decode(name)?, decode(value)?));
         }
-        let (method, token, body) = (head.method.clone(), AccessToken::default(), read_body(body).await?);
+        let (method, token, body) = (head.method.clone(), AccessToken::default(), read_body(body, &path).await?);
         let prefers_text = head.headers.get(ACCEPT).is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
         let mut request = Self { method, path, token, body, prefers_text, parameters, admission };
         request.token = request.find_token(&head)?;
@@ -212,7 +212,7 @@ fn check_host(head: &Parts, config: &Config) -> Result<(), ApiError> {
     }
 }
 
-async fn read_body(mut body: Incoming) -> Result<Bytes, ApiError> {
+async fn read_body(mut body: Incoming, path: &str) -> Result<Bytes, ApiError> {
     let reading = async {
         // The chunks are copied, because each one would keep a whole read buffer alive.
         let mut whole = Vec::new();
@@ -220,7 +220,8 @@ async fn read_body(mut body: Incoming) -> Result<Bytes, ApiError> {
             let frame = frame.map_err(|why| ApiError::bad(format!("cannot read the body: {why}")))?;
             let chunk = frame.into_data().unwrap_or_default();
             if whole.len() + chunk.len() > BODY_LEN_MAX {
-                return Err(ApiError::too_large());
+                let why = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's output are kept anyway";
+                return Err(if path.starts_with("/v1/kv") { ApiError::too_large() } else { ApiError::new(413, why) });
             }
             whole.extend_from_slice(&chunk);
         }

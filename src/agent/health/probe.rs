@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::BASE64;
 use http_body_util::Full;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONNECTION, HeaderValue, LOCATION, USER_AGENT};
+use hyper::header::{ACCEPT, AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Request, StatusCode};
 use quorate_api::host::split_address;
 use quorate_api::path::unquote;
@@ -134,8 +134,8 @@ impl HttpProbe {
             let Some(next) = location.filter(|_| follows) else { return Ok(head.status) };
 
             if next.host() != url.host() {
-                // The headers may have a secret that is meant for the first host.
-                probe.headers.clear();
+                let is_for_first_host = |name: &str| [AUTHORIZATION, COOKIE, HOST].iter().any(|it| it == name);
+                probe.headers.retain(|(name, _)| !is_for_first_host(name));
             }
             if ![StatusCode::TEMPORARY_REDIRECT, StatusCode::PERMANENT_REDIRECT].contains(&head.status) {
                 probe.method = "GET".to_owned();

@@ -3,18 +3,31 @@
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use quorate_api::LeaseId;
+use quorate_client::AccessToken;
 use serde::{Deserialize, Serialize};
 
-use super::registration::LocalRegistration;
+use super::registration::{LocalRegistration, read_token, write_token};
 
-/// The content of the file. An agent rejects a format that it does not know.
-#[derive(Debug, Serialize, Deserialize)]
-enum SavedRegistrations {
+/// The content of the file. An agent rejects a format whose field of registrations it lacks.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SavedRegistrations {
     #[serde(rename = "registrations_v1")]
-    V1(Vec<LocalRegistration>),
+    pub(super) rows: Vec<LocalRegistration>,
+    pub(super) leases: Vec<SavedLease>,
+    /// The result of [`RegistrationFile::origin`] when the file was written.
+    origin: String,
+}
+
+/// The lease that has the members of an access token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedLease {
+    #[serde(rename = "access_token", serialize_with = "write_token", deserialize_with = "read_token")]
+    pub token: AccessToken,
+    pub id: LeaseId,
 }
 
 /// The file of one agent.
@@ -32,47 +45,60 @@ pub(crate) struct RegistrationFile {
 impl RegistrationFile {
     /// Opens the chosen file, or else the default file of the Consul port, and reads it. An agent
     /// that has neither needs no writable directory until something registers.
-    pub fn open(chosen: Option<&Path>, port: SocketAddr) -> Result<(Self, Vec<LocalRegistration>), String> {
+    pub fn open(chosen: Option<&Path>, port: SocketAddr) -> Result<(Self, SavedRegistrations), String> {
         let mut file = Self { path: chosen.map_or_else(|| default_path(port), Path::to_owned), lock: None };
         if chosen.is_none() && !file.path.exists() {
-            return Ok((file, Vec::new()));
+            return Ok((file, SavedRegistrations::default()));
         }
         match file.read() {
-            Ok(rows) => Ok((file, rows)),
+            Ok(saved) => Ok((file, saved)),
             Err(why) => Err(format!("cannot use {} for registrations: {why}", file.path.display())),
         }
     }
 
     /// Replaces the content durably. Blocks the thread.
-    pub(super) fn save(&mut self, rows: Vec<LocalRegistration>) -> Result<(), String> {
-        self.write(rows).map_err(|why| format!("cannot save the registrations in {}: {why}", self.path.display()))
+    pub(super) fn save(&mut self, rows: Vec<LocalRegistration>, leases: Vec<SavedLease>) -> Result<(), String> {
+        self.write(rows, leases)
+            .map_err(|why| format!("cannot save the registrations in {}: {why}", self.path.display()))
     }
 
-    fn read(&mut self) -> io::Result<Vec<LocalRegistration>> {
+    fn read(&mut self) -> io::Result<SavedRegistrations> {
         self.lock()?;
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             result => result?,
         };
         if bytes.is_empty() {
-            return Ok(Vec::new());
+            return Ok(SavedRegistrations::default());
         }
-        let SavedRegistrations::V1(rows) = serde_json::from_slice(&bytes).map_err(|why| {
+        let mut saved: SavedRegistrations = serde_json::from_slice(&bytes).map_err(|why| {
             io::Error::other(format!(
                 "it is damaged, or from a later release ({why}). Move it away and restart the services of this \
                  machine, so that they register again"
             ))
         })?;
-        Ok(rows)
+        // The original of a copied file may still be in use. Two agents with the same lease would
+        // delete each other's members.
+        if saved.origin != self.origin()? {
+            saved.leases.clear();
+        }
+        Ok(saved)
     }
 
-    fn write(&mut self, rows: Vec<LocalRegistration>) -> io::Result<()> {
+    /// Identifies the lock file, which a copy cannot share, within this boot of this machine.
+    fn origin(&self) -> io::Result<String> {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let lock = self.lock.as_ref().expect("the file is locked first").metadata()?;
+        Ok(format!("{}/{}/{}", boot.trim(), lock.dev(), lock.ino()))
+    }
+
+    fn write(&mut self, rows: Vec<LocalRegistration>, leases: Vec<SavedLease>) -> io::Result<()> {
         self.lock()?;
         let new = self.path.with_added_extension("new");
         // A file that is left over might have other permissions, or be somebody's symbolic link.
         let _ = fs::remove_file(&new);
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(&serde_json::to_vec(&SavedRegistrations::V1(rows))?)?;
+        file.write_all(&serde_json::to_vec(&SavedRegistrations { rows, leases, origin: self.origin()? })?)?;
         file.sync_all()?;
         fs::rename(&new, &self.path)?;
         File::open(parent(&self.path))?.sync_all()

@@ -16,7 +16,7 @@ mod registration;
 mod table;
 
 pub(crate) use self::check::{CheckDefinition, CheckKind, LocalCheck, OUTPUT_LEN_MAX};
-pub(crate) use self::file::RegistrationFile;
+pub(crate) use self::file::{RegistrationFile, SavedRegistrations};
 pub(crate) use self::permissions::{RegistrationError, Requester};
 pub(crate) use self::registrar::Registrar;
 pub(crate) use self::registration::{LocalRegistration, ServiceDefinition};

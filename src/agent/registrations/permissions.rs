@@ -12,8 +12,8 @@ pub(crate) enum RegistrationError {
     #[error("{0}")]
     Forbidden(String),
     #[error(
-        "not applied: another access token has registered {0:?}, and no server can confirm the rights of this one. \
-         Use that access token, or try again later"
+        "not applied: {0:?} is registered with another access token or name, and no server can confirm the right to \
+         change it. Try again when a server is reachable"
     )]
     Unverified(String),
     #[error("unknown service ID {0:?}: register the service with this agent first")]
@@ -80,7 +80,14 @@ impl Requester {
 
     /// Fails unless the caller owns the registration, or may write its scope.
     pub(super) fn check_change(&self, registration: &LocalRegistration) -> Result<(), RegistrationError> {
-        if self.owns(registration) { Ok(()) } else { self.check_write(registration) }
+        match self.check_write(registration) {
+            _ if self.owns(registration) => Ok(()),
+            // The caller may not be allowed to know the name of that service.
+            Err(RegistrationError::Forbidden(_)) => Err(RegistrationError::Forbidden(
+                "this service id or check id belongs to a registration that this credential may not write".to_owned(),
+            )),
+            result => result,
+        }
     }
 
     /// Fails unless a server has confirmed that the caller may write the registration's scope.

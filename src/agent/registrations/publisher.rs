@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Holder, Meta, Page};
-use quorate_client::{AccessToken, Client, Error, GrantedEntry, Lease};
+use quorate_api::{Holder, LeaseId, Meta, Page};
+use quorate_client::{AccessToken, Cause, Client, Error, GrantedEntry, Lease};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::file::SavedLease;
 use super::registration::InstanceKey;
 use super::table::WantedMembers;
 
@@ -25,11 +26,12 @@ const CONCURRENCY: usize = 16;
 /// The memberships of one access token.
 ///
 /// The lease restores memberships that are missing. The opposite case, a membership that should be
-/// gone, follows from any request with an unknown outcome. Anti-entropy finds those.
-struct MemberPublisher {
+/// gone, follows from any request with an unknown outcome, or from a restart of the agent.
+/// Anti-entropy finds those.
+struct MemberPublisher<'a> {
     client: Client,
     token: AccessToken,
-    lease: Lease,
+    lease: &'a Lease,
     wanted: watch::Receiver<Arc<WantedMembers>>,
     /// The memberships that the lease restores, each with the meta that it is known to have.
     joined: BTreeMap<InstanceKey, (GrantedEntry, Option<Meta>)>,
@@ -37,30 +39,77 @@ struct MemberPublisher {
 
 /// Publishes the members of an access token, until it has none. The lease is never revoked: the
 /// next incarnation of the agent, or another access token, takes its members over without a gap.
-pub(super) async fn publish(client: Client, token: AccessToken, wanted: watch::Receiver<Arc<WantedMembers>>) {
+pub(super) async fn publish(
+    client: Client,
+    token: AccessToken,
+    wanted: watch::Receiver<Arc<WantedMembers>>,
+    leases: watch::Sender<Vec<SavedLease>>,
+) {
     let client = client.with_token(&token);
-    while let Some(example) = any_member(&wanted, &token) {
+    let saved_id = || leases.borrow().iter().find(|saved| saved.token == token).map(|saved| saved.id.clone());
+    let save_id = |id: Option<LeaseId>| {
+        if saved_id() != id {
+            leases.send_modify(|leases| {
+                leases.retain(|saved| saved.token != token);
+                leases.extend(id.map(|id| SavedLease { token: token.clone(), id }));
+            });
+        }
+    };
+
+    if let Some(lease) = &acquire_lease(&client, saved_id(), || any_member(&wanted, &token)).await {
+        let follow_replacements = async {
+            loop {
+                save_id(Some(lease.id()));
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            () = MemberPublisher { client, token: token.clone(), lease, wanted, joined: BTreeMap::new() }.run() => {}
+            () = follow_replacements => {}
+        }
+    }
+    save_id(None);
+}
+
+/// Resumes the lease of the agent's previous incarnation, because a full registry would grant no
+/// new one. If that lease is gone, creates one for as long as any member needs it.
+async fn acquire_lease(
+    client: &Client,
+    saved: Option<LeaseId>,
+    any_member: impl Fn() -> Option<InstanceKey>,
+) -> Option<Lease> {
+    while let Some(id) = &saved {
+        match client.resume_membership_lease(id, LEASE_TTL).await {
+            Ok(lease) => return Some(lease),
+            Err(error) if is_final(&error) => break,
+            Err(error) => report(any_member().as_ref(), &error),
+        }
+        sleep(jittered(RETRY_PAUSE)).await;
+    }
+    loop {
+        let example = any_member()?;
         match client.membership_lease(LEASE_TTL).await {
-            Ok(lease) => return MemberPublisher { client, token, lease, wanted, joined: BTreeMap::new() }.run().await,
-            Err(error) => report(&example, &error),
+            Ok(lease) => return Some(lease),
+            Err(error) => report(Some(&example), &error),
         }
         sleep(jittered(RETRY_PAUSE)).await;
     }
 }
 
-impl MemberPublisher {
+impl MemberPublisher<'_> {
     async fn run(mut self) {
-        let mut next_comparison = Instant::now() + jittered(ANTI_ENTROPY_PERIOD);
+        let mut next_comparison = Instant::now();
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
+            let example = any_member(&self.wanted, &self.token);
             let mut has_succeeded = self.leave(&wanted).await;
-            let Some(example) = any_member(&self.wanted, &self.token).or_else(|| self.joined.keys().next().cloned())
-            else {
-                return;
-            };
 
-            if Instant::now() >= next_comparison {
-                has_succeeded &= self.compare(&wanted).await.inspect_err(|error| report(&example, error)).is_ok();
+            if example.is_none() || Instant::now() >= next_comparison {
+                let result = self.compare(&wanted).await.inspect_err(|error| report(example.as_ref(), error));
+                if example.is_none() && result.as_ref().err().is_none_or(is_final) {
+                    return;
+                }
+                has_succeeded &= result.is_ok();
                 next_comparison = Instant::now() + jittered(ANTI_ENTROPY_PERIOD);
             }
             has_succeeded &= self.join(&wanted).await;
@@ -77,7 +126,7 @@ impl MemberPublisher {
     async fn leave(&mut self, wanted: &WantedMembers) -> bool {
         let is_own = |key: &InstanceKey| wanted.get(key).is_some_and(|(token, _)| *token == self.token);
         let unwanted = self.joined.extract_if(.., |key, _| !is_own(key)).collect::<Vec<_>>();
-        let lease = &self.lease;
+        let lease = self.lease;
         let mut has_succeeded = true;
         for batch in unwanted.chunks(CONCURRENCY) {
             let leaves = batch.iter().map(|(key, (granted, _))| async move {
@@ -85,14 +134,14 @@ impl MemberPublisher {
                     lease.forget(granted);
                     return true;
                 }
-                lease.release(granted).await.inspect_err(|error| report(key, error)).is_ok()
+                lease.release(granted).await.inspect_err(|error| report(Some(key), error)).is_ok()
             });
             has_succeeded &= !join_all(leaves).await.contains(&false);
         }
         has_succeeded
     }
 
-    /// Joins the members that are new or have changed. Returns whether no request failed.
+    /// Joins the members that are new or have changed. Returns whether all have joined.
     async fn join(&mut self, wanted: &WantedMembers) -> bool {
         let is_published = |key, meta| self.joined.get(key).is_some_and(|(_, known)| known.as_ref() == Some(meta));
         let pending = wanted.iter().filter(|(key, (token, meta))| *token == self.token && !is_published(*key, meta));
@@ -105,14 +154,14 @@ impl MemberPublisher {
                 match result {
                     Ok(granted) => _ = self.joined.insert(key.clone(), (granted, Some(meta.clone()))),
                     Err(error) => {
-                        report(key, &error);
+                        report(Some(key), &error);
                         has_succeeded = false;
                     }
                 }
             }
             // A service that has failed meanwhile must not wait for many slow joins.
             if self.wanted.has_changed().unwrap_or(true) {
-                break;
+                return has_succeeded && pending.len() <= CONCURRENCY;
             }
         }
         has_succeeded
@@ -147,6 +196,12 @@ fn jittered(mean: Duration) -> Duration {
     mean.mul_f64(rand::random_range(0.5..1.5))
 }
 
-fn report((group, member): &InstanceKey, error: &Error) {
-    tracing::warn!(%group, %member, %error, "cannot update a service in the registry, and will keep trying");
+/// Returns whether the servers have rejected a request, so that repeating it would not help.
+fn is_final(error: &Error) -> bool {
+    matches!(error.cause(), None | Some(Cause::Rejected { .. }))
+}
+
+fn report(key: Option<&InstanceKey>, error: &Error) {
+    let (group, member) = key.map(|(group, member)| (group.as_str(), member.as_str())).unzip();
+    tracing::warn!(group, member, %error, "cannot update a service in the registry, and will keep trying");
 }

@@ -13,7 +13,7 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::check::{CheckDefinition, CheckKind};
-use super::file::RegistrationFile;
+use super::file::{RegistrationFile, SavedLease, SavedRegistrations};
 use super::permissions::{RegistrationError, Requester};
 use super::publisher::publish;
 use super::registration::{InstanceKey, LocalRegistration};
@@ -45,19 +45,22 @@ pub(crate) struct Registrar {
     /// The version that the last attempt to save has covered, and the result.
     saved: watch::Sender<(u64, Result<(), String>)>,
     wanted: watch::Sender<Arc<WantedMembers>>,
+    /// The leases that the publishers use, or are about to resume.
+    leases: watch::Sender<Vec<SavedLease>>,
 }
 
 /// The interface for requests.
 impl Registrar {
-    pub fn new(client: Client, config: Config, catalog: Arc<Catalog>, rows: Vec<LocalRegistration>) -> Self {
+    pub fn new(client: Client, config: Config, catalog: Arc<Catalog>, saved: SavedRegistrations) -> Self {
         Self {
             client,
-            table: Mutex::new(RegistrationTable::new(config.clone(), rows)),
+            table: Mutex::new(RegistrationTable::new(config.clone(), saved.rows)),
             config,
             catalog,
             version: watch::Sender::new(0),
             saved: watch::Sender::new((0, Ok(()))),
             wanted: watch::Sender::default(),
+            leases: watch::Sender::new(saved.leases),
         }
     }
 
@@ -140,20 +143,29 @@ impl Registrar {
 
     async fn save(&self, mut file: RegistrationFile) {
         let mut changes = self.changes();
+        let mut lease_changes = self.leases.subscribe();
+        let mut saved_leases = lease_changes.borrow().clone();
         loop {
             let is_refreshed = |row: &LocalRegistration| row.checks.iter().any(|it| it.status < HealthStatus::Critical);
             let version = *changes.borrow_and_update();
-            let is_saved = *self.saved.borrow() == (version, Ok(()));
+            let leases = lease_changes.borrow_and_update().clone();
+            let is_saved = *self.saved.borrow() == (version, Ok(())) && leases == saved_leases;
             if !is_saved || self.lock().rows().iter().any(is_refreshed) {
+                saved_leases.clone_from(&leases);
                 let rows = self.lock().rows().to_vec();
+                let saving = spawn_blocking(move || (file.save(rows, leases), file));
                 let result;
-                (result, file) = spawn_blocking(move || (file.save(rows), file)).await.expect("saving never panics");
+                (result, file) = saving.await.expect("saving never panics");
                 if let Err(why) = &result {
                     tracing::warn!("{}", RegistrationError::Unsaved(why.clone()));
                 }
                 self.saved.send_modify(|saved| *saved = (version, result));
             }
-            let _ = timeout(SAVE_PERIOD, changes.changed()).await;
+            tokio::select! {
+                _ = changes.changed() => {}
+                _ = lease_changes.changed() => {}
+                () = sleep(SAVE_PERIOD) => {}
+            }
         }
     }
 
@@ -212,7 +224,7 @@ impl Registrar {
         }
     }
 
-    /// Keeps one publisher running for each access token that has a healthy service.
+    /// Keeps one publisher running for each access token that has a healthy service or a lease.
     async fn run_publishers(&self) {
         let mut changes = self.changes();
         let mut tasks = JoinSet::new();
@@ -220,9 +232,11 @@ impl Registrar {
         loop {
             let wanted = Arc::new(self.lock().wanted(|_| true));
             self.wanted.send_replace(wanted.clone());
-            for (token, _) in wanted.values() {
+            let leases = self.leases.borrow().clone();
+            for token in wanted.values().map(|(token, _)| token).chain(leases.iter().map(|lease| &lease.token)) {
                 if running.insert(token.clone()) {
-                    let publishing = publish(self.client.clone(), token.clone(), self.wanted.subscribe());
+                    let publishing =
+                        publish(self.client.clone(), token.clone(), self.wanted.subscribe(), self.leases.clone());
                     let token = token.clone();
                     tasks.spawn(async move {
                         publishing.await;

@@ -147,11 +147,11 @@ fn text_cost(definition: &impl Serialize) -> usize {
     TEXT_FACTOR * json!(definition).to_string().len()
 }
 
-fn write_token<S: Serializer>(token: &AccessToken, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn write_token<S: Serializer>(token: &AccessToken, serializer: S) -> Result<S::Ok, S::Error> {
     token.expose().serialize(serializer)
 }
 
-fn read_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AccessToken, D::Error> {
+pub(super) fn read_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AccessToken, D::Error> {
     match Option::<String>::deserialize(deserializer)? {
         Some(text) => AccessToken::new(&text).map_err(serde::de::Error::custom),
         None => Ok(AccessToken::default()),

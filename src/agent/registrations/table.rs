@@ -14,7 +14,7 @@ use crate::budget::AgentBudget;
 use crate::config::Config;
 use crate::health::HealthStatus;
 
-/// Maximum number of provisional registrations. Anybody can make them, with any access token.
+/// Maximum number of provisional registrations of a known access token, or of all unknown ones.
 const PROVISIONAL_MAX: usize = 256;
 /// The memory of the lease and the connections of one access token.
 const TOKEN_BYTES: usize = 128 * 1024;
@@ -28,7 +28,7 @@ pub(super) type WantedMembers = BTreeMap<InstanceKey, (AccessToken, Meta)>;
 /// - Service ids and check ids are unique among the registrations that one caller knows. Only the
 ///   provisional registrations of different access tokens can overlap, so that a made-up access
 ///   token cannot occupy an id during an outage.
-/// - A provisional registration is neither published nor probed.
+/// - A provisional registration is neither published nor probed, and replaces no authorised one.
 /// - A request that fails has changed nothing.
 /// - Every change that has to be saved or published goes through [`RegistrationTable::touch`].
 #[derive(Debug)]
@@ -123,6 +123,17 @@ impl RegistrationTable {
         index.map(|index| requester.check_change(&self.rows[index]).map(|()| index)).transpose()
     }
 
+    /// Also finds the provisional registration of another access token. Otherwise its removal
+    /// would be acknowledged, and it would be listed after the outage.
+    fn find_any(
+        &self,
+        requester: &Requester,
+        is_sought: impl Fn(&LocalRegistration) -> bool,
+    ) -> Result<Option<usize>, RegistrationError> {
+        let index = self.find(requester, &is_sought)?.or_else(|| self.rows.iter().position(is_sought));
+        index.map(|index| requester.check_change(&self.rows[index]).map(|()| index)).transpose()
+    }
+
     /// Returns the index of a service that the caller is about to change, and that has to exist.
     pub fn find_service(&self, requester: &Requester, id: &str) -> Result<usize, RegistrationError> {
         let index = self.find(requester, |row| row.service_id() == Some(id))?;
@@ -166,7 +177,7 @@ impl RegistrationTable {
 
     /// Removes a service with its checks, if it exists.
     pub fn deregister_service(&mut self, requester: &Requester, id: &str) -> Result<(), RegistrationError> {
-        if let Some(index) = self.find(requester, |row| row.service_id() == Some(id))? {
+        if let Some(index) = self.find_any(requester, |row| row.service_id() == Some(id))? {
             self.remove(index, "at a caller's request");
         }
         Ok(())
@@ -174,7 +185,7 @@ impl RegistrationTable {
 
     /// Removes a check, if it exists.
     pub fn deregister_check(&mut self, requester: &Requester, id: &str) -> Result<(), RegistrationError> {
-        if let Some(index) = self.find(requester, |row| row.check(id).is_some())? {
+        if let Some(index) = self.find_any(requester, |row| row.check(id).is_some())? {
             self.remove_checks(index, |check| check.id() == id);
         }
         Ok(())
@@ -218,8 +229,12 @@ impl RegistrationTable {
     /// Adds a registration, or replaces its earlier version. As in Consul, it takes over the ids of
     /// its checks from other registrations.
     fn install(&mut self, requester: &Requester, mut row: LocalRegistration) -> Result<(), RegistrationError> {
-        let mut overlapping = self.rows.iter().filter(|other| requester.knows(other) && other.overlaps(&row));
-        overlapping.try_for_each(|other| requester.check_change(other))?;
+        for other in self.rows.iter().filter(|other| requester.knows(other) && other.overlaps(&row)) {
+            requester.check_change(other)?;
+            if row.is_provisional && !other.is_provisional {
+                return Err(RegistrationError::Unverified(other.label().to_owned()));
+            }
+        }
         let old = self.find(requester, |other| other.is_same(&row))?;
         row.measure();
         self.check_room(&row, old)?;
@@ -242,10 +257,12 @@ impl RegistrationTable {
         Ok(())
     }
 
-    /// Lets an access token use half of the room that the others leave. All provisional
-    /// registrations count as those of one access token.
+    /// Lets an access token use half of the room that the others leave. All access tokens without
+    /// an authorised registration count as one, because they may be made up.
     fn check_room(&self, row: &LocalRegistration, old: Option<usize>) -> Result<(), RegistrationError> {
-        let payer = |row: &LocalRegistration| (!row.is_provisional).then(|| row.token.clone());
+        let known = self.authorised().map(|row| &row.token).collect::<HashSet<_>>();
+        let payer =
+            |row: &LocalRegistration| (!row.is_provisional || known.contains(&row.token)).then(|| row.token.clone());
         if old.is_some_and(|old| payer(&self.rows[old]) == payer(row) && row.cost <= self.rows[old].cost) {
             return Ok(());
         }
@@ -257,7 +274,9 @@ impl RegistrationTable {
         let needed = all.chain(own.clone()).map(|row| row.cost).sum::<usize>() + leases * TOKEN_BYTES;
         let is_full = needed > AgentBudget::of(&self.config).registration_bytes;
         match row.is_provisional {
-            true if is_full || own.count() > PROVISIONAL_MAX => Err(RegistrationError::TooManyProvisional),
+            true if is_full || own.filter(|row| row.is_provisional).count() > PROVISIONAL_MAX => {
+                Err(RegistrationError::TooManyProvisional)
+            }
             false if is_full => Err(RegistrationError::Full),
             true | false => Ok(()),
         }

@@ -42,6 +42,8 @@ pub struct Setup {
     pub command: Vec<OsString>,
     pub signals: InheritedSignals,
     pub deadline: Option<Deadline>,
+    /// True if the terminal follows the command into a process group of its own.
+    pub gets_terminal: bool,
 }
 
 /// A further message to the guard.
@@ -92,7 +94,7 @@ pub fn run() -> io::Result<()> {
     let (parent, group) = (parent_id(), descendants::group_of(0));
     descendants::adopt_orphans()?;
     let (command, start) = fork_command(&setup, parent)?;
-    let terminal = terminal::leave_group()?;
+    let terminal = terminal::leave_group()?.filter(|_| setup.gets_terminal);
     descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO, libc::STDERR_FILENO]);
     socket.set_nonblocking(true)?;
     let alarm = alarm::Alarm::new(&socket)?;

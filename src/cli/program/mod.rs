@@ -71,17 +71,11 @@ impl ChildProgram {
         // If the guard is killed, its descendants come to this process.
         descendants::adopt_orphans()?;
         relay.children().note_inherited();
-        let (mut orders, theirs) = std::os::unix::net::UnixStream::pair()?;
         let mut process = helper(guard::NAME);
-        process.arg(theirs.as_raw_fd().to_string()).envs(variable);
-        descriptors::pass_on(&mut process, theirs.into());
-        relay.children().spawn(process).context("cannot start the guard process")?;
-        let setup = Setup { command: command.to_vec(), signals: relay.inherited().clone(), deadline };
-        guard::send(&mut orders, &setup).context("the guard process has ended")?;
-        orders.set_nonblocking(true)?;
-        let reports = BufReader::new(UnixStream::from_std(orders.try_clone()?)?).lines();
-        let mut program = Self { reports, orders, children: relay.children().clone(), terminal: own_terminal() };
-        anyhow::ensure!(matches!(program.report().await, Some(Report::Ready)), "the guard cannot start a process");
+        process.envs(variable);
+        let setup =
+            Setup { command: command.to_vec(), signals: relay.inherited().clone(), deadline, gets_terminal: true };
+        let (mut program, _) = Self::prepare(process, &setup, relay.children()).await?;
 
         // Standard error stays, for this program's own lines.
         descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO]);
@@ -94,6 +88,24 @@ impl ChildProgram {
         relay.use_probe(probe::Probe::new(pid, questions));
         program.order(&Order::Start);
         Ok(program)
+    }
+
+    /// Starts a guard, whose command waits for [`Order::Start`]. Also returns the guard's id.
+    async fn prepare(
+        mut process: Command,
+        setup: &Setup,
+        children: &relay::Children,
+    ) -> anyhow::Result<(Self, libc::pid_t)> {
+        let (mut orders, theirs) = std::os::unix::net::UnixStream::pair()?;
+        process.arg(theirs.as_raw_fd().to_string());
+        descriptors::pass_on(&mut process, theirs.into());
+        let pid = children.spawn(process).context("cannot start the guard process")?;
+        guard::send(&mut orders, setup).context("the guard process has ended")?;
+        orders.set_nonblocking(true)?;
+        let reports = BufReader::new(UnixStream::from_std(orders.try_clone()?)?).lines();
+        let mut program = Self { reports, orders, children: children.clone(), terminal: own_terminal() };
+        anyhow::ensure!(matches!(program.report().await, Some(Report::Ready)), "the guard cannot start a process");
+        Ok((program, pid))
     }
 
     /// Waits until the command and all its descendants have ended. May be cancelled.
@@ -150,8 +162,8 @@ impl ChildProgram {
     }
 }
 
-/// Runs short shell commands beside a [`ChildProgram`]. Only the signal relay can learn their exit
-/// status, because it reaps all children.
+/// Runs short shell commands beside a [`ChildProgram`]. Each has a guard of its own, so that a
+/// command which is repeated forever cannot accumulate processes.
 pub struct SideShell {
     children: relay::Children,
     signals: signals::InheritedSignals,
@@ -163,18 +175,17 @@ impl SideShell {
     }
 
     /// Runs a command without input or output. Cancelling the future kills the command.
-    pub async fn run(&self, script: &str) -> io::Result<ExitStatus> {
-        let mut process = Command::new("/bin/sh");
-        process.args(["-c", script]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        remove_secrets(&mut process);
-        let signals = self.signals.clone();
-        let prepare = move || {
-            signals.restore();
-            descendants::die_with_parent()
-        };
-        // SAFETY: between fork and exec the closure only makes system calls, and allocates nothing.
-        unsafe { process.pre_exec(prepare) };
-        self.children.run(process).await
+    pub async fn run(&self, script: &str) -> anyhow::Result<ExitStatus> {
+        let mut process = helper(guard::NAME);
+        process.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let command = ["/bin/sh", "-c", script].map(OsString::from).to_vec();
+        let setup = Setup { command, signals: self.signals.clone(), deadline: None, gets_terminal: false };
+        let (mut program, guard) = ChildProgram::prepare(process, &setup, &self.children).await?;
+        self.children.detach(guard);
+
+        program.order(&Order::Start);
+        let Some(Report::Ended(end)) = program.report().await else { anyhow::bail!("its guard process was killed") };
+        end.status().context("its guard process has stopped it")
     }
 }
 
@@ -195,14 +206,10 @@ fn helper(name: &str) -> Command {
     let path = path.or_else(|| std::env::current_exe().ok()).or_else(|| std::env::args_os().next().map(PathBuf::from));
     let mut process = Command::new(path.unwrap_or_default());
     process.arg0(name);
-    remove_secrets(&mut process);
-    process
-}
-
-fn remove_secrets(process: &mut Command) {
     for secret in SECRETS {
         process.env_remove(secret);
     }
+    process
 }
 
 /// Runs the guard or the probe, if this process was started as one.

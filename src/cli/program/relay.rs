@@ -1,16 +1,14 @@
 //! The thread that receives all signals for `quorate`, and reaps its children.
 
-use std::collections::HashMap;
 use std::ffi::c_int;
 use std::io;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitStatus};
+use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 
 use libc::pid_t;
 use rustix::process::{Pid, WaitOptions, waitpid};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::descendants::{self, ChildEvent};
 use super::probe::Probe;
@@ -117,21 +115,6 @@ pub struct Children {
     helpers: Arc<Mutex<Vec<pid_t>>>,
     /// The children of a script that has ended with `exec quorate`. They are not the command's.
     inherited: Arc<Mutex<Vec<pid_t>>>,
-    /// The children whose exit status somebody waits for. Locked after `helpers`.
-    awaited: Arc<Mutex<HashMap<pid_t, oneshot::Sender<ExitStatus>>>>,
-}
-
-/// A child that leads a process group. Dropping it kills the group, unless the child has exited.
-struct AwaitedChild<'a>(&'a Children, pid_t);
-
-impl Drop for AwaitedChild<'_> {
-    fn drop(&mut self) {
-        let Self(children, pid) = self;
-        let _no_reaping = children.helpers();
-        if children.awaited().remove(pid).is_some() {
-            signals::send(-*pid, libc::SIGKILL);
-        }
-    }
 }
 
 impl Children {
@@ -141,22 +124,6 @@ impl Children {
 
     fn inherited(&self) -> MutexGuard<'_, Vec<pid_t>> {
         self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn awaited(&self) -> MutexGuard<'_, HashMap<pid_t, oneshot::Sender<ExitStatus>>> {
-        self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Runs a process to its end. Cancelling the future kills it, with its process group.
-    pub async fn run(&self, mut command: Command) -> io::Result<ExitStatus> {
-        let (sender, status) = oneshot::channel();
-        let _child = {
-            let _no_reaping = self.helpers();
-            let pid = command.process_group(0).spawn()?.id() as pid_t;
-            self.awaited().insert(pid, sender);
-            AwaitedChild(self, pid)
-        };
-        status.await.map_err(io::Error::other)
     }
 
     /// Notes the children that exist before the command does.
@@ -170,6 +137,11 @@ impl Children {
         let pid = helper.spawn()?.id() as pid_t;
         helpers.push(pid);
         Ok(pid)
+    }
+
+    /// Exempts a helper from [`Children::end_helpers`], because it has to clean up before it exits.
+    pub fn detach(&self, pid: pid_t) {
+        self.helpers().retain(|helper| *helper != pid);
     }
 
     /// Ends the helpers, so that this process leaves no orphans.
@@ -189,10 +161,7 @@ impl Children {
     fn reap(&self) {
         loop {
             let mut helpers = self.helpers();
-            let ChildEvent::Changed(pid, status) = descendants::next_event(0) else { return };
-            if let Some(waiter) = self.awaited().remove(&pid) {
-                let _ = waiter.send(status);
-            }
+            let ChildEvent::Changed(pid, _) = descendants::next_event(0) else { return };
             helpers.retain(|helper| *helper != pid);
             self.inherited().retain(|child| *child != pid);
         }

@@ -24,7 +24,7 @@ fn leases(port: u16, mode: &str) -> Vec<Value> {
     listed["members"].as_array_mut().unwrap().iter_mut().map(|member| member["lease"].take()).collect()
 }
 
-/// Restarts an agent twice, at another server each time. Then watches for `time` more.
+/// Restarts an agent from its file, and then from a copy of it. Then watches for `time` more.
 fn restart_without_a_gap(servers: usize, time: Duration) {
     let nodes = Nodes::start(servers, &[]);
     let port = nodes.http_port(0);
@@ -48,10 +48,24 @@ fn restart_without_a_gap(servers: usize, time: Duration) {
         for (round, signal) in [(1, Signal::KILL), (2, Signal::TERM)] {
             let before = leases(port, mode);
             assert_eq!(before[0], before[1], "one lease serves all services of an access token");
+            until("the lease is saved", || fs::read_to_string(&file).unwrap().contains(&before[0].to_string()));
             agent.signal(signal);
             agent.child.wait().unwrap();
-            agent = Agent::start(&[nodes.http_port(round % servers)], &flags);
-            until("the new lease has all members", || !leases(port, mode).contains(&before[0]));
+
+            let server = [nodes.http_port(round % servers)];
+            if round == 1 {
+                // This stands for a service that was deregistered just before the crash.
+                at_server(server[0], "PUT", &format!("{mode}/groups/gone/members/a:1"), &json!({ "lease": before[0] }));
+                observer.wait_members("gone", &["a:1"]);
+                agent = Agent::start(&server, &flags);
+                observer.wait_members("gone", &[]);
+                assert_eq!(leases(port, mode), before, "the agent has not resumed its lease");
+            } else {
+                let copy = dir.path().join("copy");
+                fs::copy(&file, &copy).unwrap();
+                agent = Agent::start(&server, &["--mode", mode, "--registrations", copy.to_str().unwrap()]);
+                until("a new lease has all members", || !leases(port, mode).contains(&before[0]));
+            }
         }
         std::thread::sleep(time);
         assert_eq!(index(&observer.get("/v1/health/service/web")), unchanged, "{mode}");
@@ -153,10 +167,14 @@ fn a_registration_is_provisional_until_a_server_has_authorised_it() {
     agent.put(&format!("check/pass/service:b?token={}", late.token), &Value::Null);
     assert_eq!(register(&late.token, web("c", 82, json!({ "Name": "db" }))).status, 200);
     assert_eq!(agent.metric("provisional_registrations"), Some(4));
+    assert_error(&agent.call("PUT /v1/agent/service/deregister/b", ""), 500, "another access token");
+    assert_error(&register(&early.token, web("a", 80, json!({ "Name": "db" }))), 500, "or name");
 
     let mut flood = (0..30).map(|id| register(&id.to_string(), web("x", 66, json!({ "Tags": ["x".repeat(15_000)] }))));
     assert_error(&flood.find(|response| response.status != 200).unwrap(), 500, "too many registrations");
     assert_eq!(register(&early.token, web("a", 80, json!({ "Tags": ["new"] }))).status, 200);
+    let large = json!({ "Name": "web-admin", "Tags": ["x".repeat(15_000)] });
+    assert_eq!(register(&early.token, web("d", 83, large)).status, 200);
 
     drop(agent);
     let agent = node.agent(&own, &flags);
@@ -164,7 +182,7 @@ fn a_registration_is_provisional_until_a_server_has_authorised_it() {
     agent.wait_members("web", &["a", "b"]);
     agent.wait_members("web?tag=new", &["a"]);
     until("the others are dropped", || agent.metric("provisional_registrations") == Some(0));
-    assert_eq!(agent.metric("registrations"), Some(2));
+    assert_eq!(agent.metric("registrations"), Some(3));
     assert_eq!(victim.requests(), [""; 0]);
 }
 
