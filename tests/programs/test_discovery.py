@@ -1,9 +1,9 @@
 """Programs that find services through the agent, with the configurations of docs/agent.md."""
 
-import json
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 
+import proxies
 from harness import (
     Agent,
     Cluster,
@@ -23,8 +23,8 @@ META = {"tags": ["blue", "traefik.enable=true"], "rack": "b2"}
 class Balancer:
     """HAProxy or Traefik, in front of the group `web`."""
 
-    def __init__(self, name, port):
-        self.name, self._url = name, f"http://127.0.0.1:{port}/"
+    def __init__(self, name, url):
+        self.name, self._url = name, url
 
     def reached(self):
         """Returns who answers: addresses of services, and the status of each failed request."""
@@ -55,19 +55,6 @@ class Discovery:
     def dig(self, *question):
         return dig(self.box, self.agent.dns_port, *question)
 
-    def haproxy(self):
-        port = self.box.port()
-        config = printed("haproxy", "server-template", {8600: self.agent.dns_port, 8080: port})
-        self.box.start("haproxy", "-db", "-f", self.box.write("haproxy.cfg", config))
-        return Balancer("HAProxy", port)
-
-    def traefik(self, watch):
-        port = self.box.port()
-        changes = {8500: self.agent.port, 8080: port, "watch: true": f"watch: {json.dumps(watch)}"}
-        config = printed("yaml", "consulCatalog", changes)
-        self.box.start("traefik", "--configFile", self.box.write(f"traefik-{port}.yaml", config))
-        return Balancer(f"Traefik with watch={watch}", port)
-
     def assert_follow_the_group(self, *lists):
         """Checks that each of these functions returns the members, as one joins and one leaves."""
 
@@ -82,7 +69,11 @@ class Discovery:
         until_all_agree("a member has left")
 
     def test_haproxy_and_traefik_follow_the_group_and_outlast_all_servers(self):
-        balancers = [self.haproxy(), self.traefik(watch=True), self.traefik(watch=False)]
+        balancers = [
+            Balancer("HAProxy", proxies.haproxy(self.box, self.agent)),
+            Balancer("Traefik", proxies.traefik(self.box, self.agent)),
+            Balancer("Traefik without watch", proxies.traefik(self.box, self.agent, watch=False)),
+        ]
         self.assert_follow_the_group(*[balancer.reached for balancer in balancers])
 
         def route_to_all():

@@ -69,8 +69,7 @@ class Examples:
 
 class WithQuorate(Examples, ProgramTest):
     def setUp(self):
-        flags = ["--service-mode", "ap", "--registrations", self.box.dir / "registrations.json"]
-        self.agent = Agent(self.box, "cp", Cluster(self.box).urls, flags)
+        self.agent = Agent(self.box, "cp", Cluster(self.box).urls, ["--service-mode", "ap"])
 
 
 class WithConsul(Examples, ProgramTest):
