@@ -68,6 +68,24 @@ fn a_lease_has_its_whole_ttl_again_after_a_time_in_which_nothing_was_committed()
 }
 
 #[test]
+fn late_responses_to_earlier_writes_do_not_hide_an_outage() {
+    let history = |has_outage: bool, seen_at| {
+        let mut log = held();
+        // A write is acknowledged every 100 ms, even during the outage from 1,400 to 2,200 ms.
+        for n in 1..80 {
+            let at = n as f64 * 100.0;
+            let began = if has_outage && (14..22).contains(&n) { 1_400.0 } else { at };
+            log.ok(2 + n, 3, Whole, began, at + 5.0, register(&format!("other-{n}"), "c", "9"));
+        }
+        log.ok(1, 2, Whole, seen_at, seen_at + 5.0, taken("x", "b", "a", "1"));
+        log.ok(1, 2, Whole, 9_000.0, 9_005.0, whereis("x", None));
+        verdict(&cp(log), "no-late-expiry")
+    };
+    assert_eq!(history(false, 3_100.0), Violated);
+    assert_eq!([history(true, 3_100.0), history(true, 4_600.0)], [Holds, Violated]);
+}
+
+#[test]
 fn a_lease_whose_reply_was_lost_has_no_known_deadline() {
     let mut log = Log::default();
     log.call(0, 1, Whole, 0.0, create_lease("a", 1_000), Some((1_000.0, EventKind::Info)));

@@ -21,14 +21,15 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "no-late-expiry",
     title: "Leases end in time",
-    rule: "A second after its time to live, a lease and its entries are gone from every answer, view and watch that shows so late a state. The time counts from the last keep-alive, answered or not. With consensus it begins again with each leader. Without, it counts from the death of a server that had a keep-alive, or from the cut that hides that server, and is one second longer then.",
+    rule: "A second after its time to live, a lease and its entries are gone from every answer, view and watch that shows so late a state. The time counts from the last keep-alive, answered or not. With consensus it begins again with each leader, and after a loss of quorum. Without, it counts from the death of a server that had a keep-alive, or from the cut that hides that server, and is one second longer then.",
     case: ("lease that ran out", "leases that ran out"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
     judge,
 };
 
-/// Time without an acknowledged write in which a leader can have been elected again, unseen.
+/// Time without a complete write, from request to acknowledgement, in which a leader can have been
+/// elected again or have lost its quorum (protocol C16), unseen.
 const ELECTION_NS: u64 = 500_000_000;
 
 /// Lease with the time by which it must have ended.
@@ -81,11 +82,21 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
         }
     }
     // A leader that cannot commit may still answer reads and keep-alives (protocol C15).
-    let mut acks: Vec<u64> = timeline.ops.iter().filter(|op| op.writes()).filter_map(|op| op.acked()).collect();
-    acks.sort_unstable();
-    spans.extend(acks.windows(2).map(|pair| Span { from: pair[0], to: pair[1] }).filter(|gap| gap.len() > ELECTION_NS));
+    let acked = timeline.ops.iter().filter(|op| op.writes() && op.acked().is_some());
+    let mut writes: Vec<Span> = acked.map(|op| op.span()).collect();
+    writes.sort_unstable_by_key(|write| write.to);
+    // A write proves only that a quorum has responded since its request. Its acknowledgement can
+    // arrive in the middle of an outage, for example because a packet was retransmitted.
+    let mut quorum_seen = 0;
+    for pair in writes.windows(2) {
+        quorum_seen = pair[0].from.max(quorum_seen);
+        let gap = Span { from: quorum_seen, to: pair[1].to };
+        if gap.len() > ELECTION_NS {
+            spans.push(gap);
+        }
+    }
     // After the last write, nothing shows whether a fault has cost the leader.
-    let last = acks.last().copied().unwrap_or(0);
+    let last = writes.last().map_or(0, |write| write.to);
     let election = ns(timeline.run.bounds.election);
     for fault in timeline.faults.felt() {
         let felt = fault.felt(timeline.run_end());
