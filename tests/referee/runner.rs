@@ -29,6 +29,8 @@ pub struct FakeSystem {
     pub leaks: usize,
     /// Every n-th write gets no answer.
     pub unknown_every: usize,
+    /// True if the response to every write takes until the deadline.
+    pub has_slow_writes: bool,
     pub stopped: std::sync::Arc<Mutex<bool>>,
     pub missing: Option<&'static str>,
     /// Why links cannot be cut at all.
@@ -40,7 +42,16 @@ pub struct FakeSystem {
 impl Default for FakeSystem {
     fn default() -> Self {
         let (stopped, unknown_every) = (Default::default(), usize::MAX);
-        Self { cut: |_| Ok(()), leaks: 0, unknown_every, stopped, missing: None, uncuttable: None, leader: Some(2) }
+        Self {
+            cut: |_| Ok(()),
+            leaks: 0,
+            unknown_every,
+            has_slow_writes: false,
+            stopped,
+            missing: None,
+            uncuttable: None,
+            leader: Some(2),
+        }
     }
 }
 
@@ -66,7 +77,17 @@ impl System for FakeSystem {
         let inner = Reference.start(nodes, seed).await?;
         let (cut, leaks, unknown_every) = (self.cut, AtomicUsize::new(self.leaks), self.unknown_every);
         let (stopped, uncuttable, leader) = (self.stopped.clone(), self.uncuttable, self.leader);
-        Ok(Box::new(RunningFake { inner, cut, leaks, unknown_every, cuts: Mutex::new(0), stopped, uncuttable, leader }))
+        Ok(Box::new(RunningFake {
+            inner,
+            cut,
+            leaks,
+            unknown_every,
+            has_slow_writes: self.has_slow_writes,
+            cuts: Mutex::new(0),
+            stopped,
+            uncuttable,
+            leader,
+        }))
     }
 }
 
@@ -75,6 +96,7 @@ struct RunningFake {
     cut: fn(usize) -> anyhow::Result<()>,
     leaks: AtomicUsize,
     unknown_every: usize,
+    has_slow_writes: bool,
     cuts: Mutex<usize>,
     stopped: std::sync::Arc<Mutex<bool>>,
     uncuttable: Option<&'static str>,
@@ -93,7 +115,12 @@ impl Running for RunningFake {
         self.inner.nodes()
     }
     fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
-        Box::new(FakeClient { inner: self.inner.client(node), unknown_every: self.unknown_every, writes: 0 })
+        Box::new(FakeClient {
+            inner: self.inner.client(node),
+            unknown_every: self.unknown_every,
+            has_slow_writes: self.has_slow_writes,
+            writes: 0,
+        })
     }
     async fn leader(&self) -> Option<NodeId> {
         self.leader
@@ -153,6 +180,7 @@ impl Running for RunningFake {
 struct FakeClient {
     inner: Box<dyn SystemClient>,
     unknown_every: usize,
+    has_slow_writes: bool,
     writes: usize,
 }
 
@@ -160,6 +188,9 @@ struct FakeClient {
 impl SystemClient for FakeClient {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
         let answer = self.inner.call(operation, deadline).await;
+        if self.has_slow_writes && !operation.is_read() {
+            tokio::time::sleep_until(deadline).await;
+        }
         self.writes += usize::from(!operation.is_read());
         match !operation.is_read() && self.writes.is_multiple_of(self.unknown_every) {
             true => Completion::Info("lost".to_owned()),
@@ -277,6 +308,23 @@ async fn each_partition_has_names_that_both_sides_registered() {
             let sides = BTreeSet::from([("alice", Side::Minority), ("bob", Side::Majority)]);
             assert_eq!(asked.collect::<BTreeSet<_>>(), sides, "{name}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_minority_reads_every_contested_name_although_its_writes_block() {
+    let fake = FakeSystem { has_slow_writes: true, ..FakeSystem::default() };
+    // Three writes in a row take as long as the partition lasts.
+    let plan = FaultPlan::new(&"isolate-leader".parse().unwrap(), 24, 5, 2).unwrap();
+    let settings = Settings { timeout: Duration::from_secs(2), ..Settings::default() };
+    let (_keep, stop) = watch::channel(false);
+    let recorded = run(&fake, &plan, 5, settings, stop, &|_| {}).await.unwrap();
+    assert_well_formed(&recorded);
+    let invoked = recorded.events.iter().filter(|event| event.kind == EventKind::Invoke);
+    let in_minority = invoked.filter(|event| event.side == Some(Side::Minority)).collect::<Vec<_>>();
+    for name in ["scheduler", "mailer", "cleaner", "indexer"] {
+        let read = Operation::Whereis { name: name.to_owned(), result: None };
+        assert!(in_minority.iter().any(|event| event.operation == read), "the minority never reads {name}");
     }
 }
 

@@ -13,7 +13,7 @@ use super::faults::schedule::Schedule;
 use super::history::{Header, HistoryEvent, Operation};
 use super::system::{Abilities, Running, System};
 use super::workload::clients::{self, RunClients, UsedKeys};
-use super::workload::contest::{Contest, ExpectedFault};
+use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
 use super::workload::generator::Generator;
 use super::workload::{holders, observer, watchers};
@@ -94,8 +94,7 @@ pub async fn run(
         seed: plan.seed,
         nodes: context.running.nodes(),
         schedule: schedule.hash(),
-        concurrency: (context.running.nodes().len()
-            * (settings.clients_per_node + 1 + usize::from(system.abilities().leases))) as u64,
+        concurrency: clients::count_clients(&context, system.abilities()) as u64,
     };
     let facts = context.running.facts().await.map_err(|why| RunnerError::Breakdown { system: name(), why })?;
     let events = context.recorder.take();
@@ -153,7 +152,7 @@ async fn behaviour(
     tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
-    let RunClients { random, planned, holding } = clients::create_clients(context, abilities);
+    let RunClients { random, writing, holding, reading } = clients::create_clients(context, abilities);
     let clients = random.len();
     for caller in holding {
         tasks.holders.spawn(clients::hold_names(context.clone(), caller, abilities, plan.seed, end));
@@ -167,8 +166,11 @@ async fn behaviour(
     for caller in random {
         tasks.clients.spawn(clients::make_random_calls(context.clone(), caller, plan.seed, clients, end));
     }
-    for caller in planned {
-        tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, end));
+    for caller in writing {
+        tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, PlannedKind::Writes, end));
+    }
+    for caller in reading {
+        tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, PlannedKind::Reads, end));
     }
     let carried_out = carry_out(context, plan, abilities.leader, on_phase).await;
     // Also after a failure, so that nothing stays cut or paused.

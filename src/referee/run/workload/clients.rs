@@ -10,6 +10,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::contest::PlannedKind;
 use super::context::{ClientProcess, RunContext};
 use super::holders::{HolderStep, HoldingClient};
 use crate::run::history::Operation;
@@ -24,17 +25,25 @@ const READ_PAUSE: Duration = Duration::from_millis(250);
 pub struct RunClients {
     /// Clients for random calls, spread over all nodes.
     pub random: Vec<ClientProcess>,
-    /// One client on each node for planned calls.
-    pub planned: Vec<ClientProcess>,
+    /// One client on each node for planned writes.
+    pub writing: Vec<ClientProcess>,
     /// One client on each node that holds names under leases, if the system has leases.
     pub holding: Vec<ClientProcess>,
+    /// One client on each node for planned reads.
+    pub reading: Vec<ClientProcess>,
+}
+
+/// Returns the number of all [`RunClients`].
+pub fn count_clients(run: &RunContext, abilities: Abilities) -> usize {
+    run.running.nodes().len() * (run.settings.clients_per_node + 2 + usize::from(abilities.leases))
 }
 
 pub fn create_clients(run: &RunContext, abilities: Abilities) -> RunClients {
     let nodes = run.running.nodes();
     let random = nodes.len() * run.settings.clients_per_node;
-    let planned = random + nodes.len();
-    let all = planned + if abilities.leases { nodes.len() } else { 0 };
+    let writing = random + nodes.len();
+    let holding = writing + if abilities.leases { nodes.len() } else { 0 };
+    let all = count_clients(run, abilities);
     let step = all as u64;
     let caller = |slot: usize| {
         let node = nodes[slot % nodes.len()];
@@ -42,8 +51,9 @@ pub fn create_clients(run: &RunContext, abilities: Abilities) -> RunClients {
     };
     RunClients {
         random: (0..random).map(caller).collect(),
-        planned: (random..planned).map(caller).collect(),
-        holding: (planned..all).map(caller).collect(),
+        writing: (random..writing).map(caller).collect(),
+        holding: (writing..holding).map(caller).collect(),
+        reading: (holding..all).map(caller).collect(),
     }
 }
 
@@ -75,10 +85,15 @@ pub async fn make_random_calls(
     }
 }
 
-/// Makes the planned calls of the process's node until `end`.
-pub async fn make_planned_calls(run: Arc<RunContext>, mut caller: ClientProcess, end: Duration) -> ClientProcess {
+/// Makes the planned reads or writes of the process's node until `end`.
+pub async fn make_planned_calls(
+    run: Arc<RunContext>,
+    mut caller: ClientProcess,
+    kind: PlannedKind,
+    end: Duration,
+) -> ClientProcess {
     while run.now() < end {
-        let planned = run.contest().next(caller.node, run.now());
+        let planned = run.contest().next(caller.node, kind, run.now());
         let Some(planned) = planned else {
             sleep(PLANNED_PERIOD).await;
             continue;

@@ -64,6 +64,16 @@ pub struct PlannedCall {
     unknown: u32,
 }
 
+/// The planned calls that one client makes.
+///
+/// Reads have their own client. An isolated leader lets every write time out, so reads that waited
+/// behind those writes would never reach the node that is most likely to return a stale value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlannedKind {
+    Reads,
+    Writes,
+}
+
 /// Time of a fault, as far as it is known in advance.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpectedFault {
@@ -164,10 +174,11 @@ impl Contest {
     }
 
     /// Returns a planned call that is due. Its result is passed to [`learn`](Self::learn).
-    pub fn next(&mut self, node: NodeId, now: Duration) -> Option<PlannedCall> {
+    pub fn next(&mut self, node: NodeId, kind: PlannedKind, now: Duration) -> Option<PlannedCall> {
         let due = self.due.get_mut(&node)?;
         due.retain(|planned| planned.until >= now);
-        let first = (0..due.len()).filter(|at| due[*at].at <= now).min_by_key(|at| due[*at].at)?;
+        let of_kind = (0..due.len()).filter(|at| due[*at].operation.is_read() == (kind == PlannedKind::Reads));
+        let first = of_kind.filter(|at| due[*at].at <= now).min_by_key(|at| due[*at].at)?;
         let mut planned = due.remove(first);
         if let Operation::KeepAlive { lease, seen, .. } = &mut planned.operation {
             seen.extend(self.seen.get(lease).into_iter().flatten().cloned());
@@ -334,7 +345,7 @@ mod tests {
     fn made_until(contest: &mut Contest, now: Duration) -> Vec<(NodeId, PlannedCall)> {
         let mut made = Vec::new();
         for node in 1..=5 {
-            while let Some(planned) = contest.next(node, now) {
+            while let Some(planned) = contest.next(node, PlannedKind::Writes, now) {
                 made.push((node, planned));
             }
         }
@@ -364,9 +375,11 @@ mod tests {
         let mut contest = contest();
         contest.began(&fault, &active, ms(2_520));
         let next = |contest: &mut Contest, at| {
-            std::iter::from_fn(|| contest.next(1, ms(at))).find(|planned| match &planned.operation {
-                Operation::Register { name, .. } => name == "scheduler",
-                _ => false,
+            std::iter::from_fn(|| contest.next(1, PlannedKind::Writes, ms(at))).find(|planned| {
+                match &planned.operation {
+                    Operation::Register { name, .. } => name == "scheduler",
+                    _ => false,
+                }
             })
         };
         let first = next(&mut contest, 2_520).unwrap();
