@@ -20,9 +20,6 @@ use crate::system::SimulatedSystem;
 
 /// The most seeds in which a flaw has to be found.
 const SEEDS_MAX: u64 = 5;
-/// The same for lost syncs. Every seed fails with that flaw, but in three seeds of four a node
-/// finds its data damaged, before the check that this test is for can see a shorter log.
-const SEEDS_MAX_FOR_LOST_SYNCS: u64 = 25;
 /// The same for flaws that need a certain pair of faults, or a bulk writer, which few seeds have.
 const SEEDS_MAX_FOR_OUTAGES: u64 = 60;
 /// The same for flaws of the bootstrap.
@@ -47,6 +44,7 @@ enum Trial {
 enum ScriptName {
     ElectionWithUnevenDisks,
     HealWithoutHome,
+    PowerFailureAfterOneWrite,
 }
 
 /// Makes a test of each line: the flaw, its trial, and words of the failure that convicts it.
@@ -73,7 +71,9 @@ flaws! {
     a_bootstrap_without_commitments_is_found: "bootstrap-uncommitted", Lifecycle, "two clusters";
     local_reads_are_found: "local-reads", Referee(Mode::Cp, "halves"), "linearizable-names";
     early_acknowledgements_are_found: "ack-early", Referee(Mode::Cp, "isolate-leader"), "linearizable-names";
-    lost_syncs_are_found: "lost-fsync", Referee(Mode::Cp, "power-cut"), "its log ends at";
+    lost_syncs_are_found: "lost-fsync", Referee(Mode::Cp, "power-cut"), "is damaged";
+    a_log_that_has_silently_lost_entries_is_found:
+        "lost-fsync", Script(ScriptName::PowerFailureAfterOneWrite), "its log ends at";
     early_expiry_is_found: "early-expiry", Referee(Mode::Cp, "none"), "no-early-expiry";
     late_expiry_is_found: "late-expiry", Referee(Mode::Cp, "none"), "no-late-expiry";
     leases_by_the_wall_clock_are_found: "wall-clock-leases", Referee(Mode::Cp, "skew"), "no-early-expiry";
@@ -107,7 +107,6 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
     let seeds = match trial {
         Outages => SEEDS_MAX_FOR_OUTAGES,
         Lifecycle => SEEDS_MAX_FOR_LIFECYCLES,
-        _ if flaw == "lost-fsync" => SEEDS_MAX_FOR_LOST_SYNCS,
         _ => SEEDS_MAX,
     };
     for seed in 1..=seeds {
@@ -125,7 +124,12 @@ impl Trial {
     /// Returns all that goes wrong in the run of one seed.
     fn failures(self, seed: u64, flaws: Vec<&'static str>) -> Vec<String> {
         let (mode, faults) = if let Referee(mode, faults) = self { (mode, faults) } else { (Mode::Cp, "none") };
-        let nodes = if matches!(self, Script(ScriptName::ElectionWithUnevenDisks)) { 5 } else { 3 };
+        let nodes =
+            if matches!(self, Script(ScriptName::ElectionWithUnevenDisks | ScriptName::PowerFailureAfterOneWrite)) {
+                5
+            } else {
+                3
+            };
         let scenario = Scenario {
             mode,
             plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
@@ -156,6 +160,9 @@ impl Trial {
             Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &scenario.flaws).result.err()),
             Script(ScriptName::ElectionWithUnevenDisks) => play(&scenario, election_with_uneven_disks),
             Script(ScriptName::HealWithoutHome) => play(&scenario, heal_without_home),
+            Script(ScriptName::PowerFailureAfterOneWrite) => {
+                play(&Scenario { thresholds: None, ..scenario }, power_failure_after_one_write)
+            }
         }
     }
 }
@@ -178,6 +185,22 @@ fn play(scenario: &Scenario, script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::
 async fn election_with_uneven_disks(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     let terms = Failover { fault: LeaderFault::Kill, sync_delays_ms: [0, 200, 600, 600] }.check(cluster).await?;
     ensure!(terms == 1, "one election took {terms} terms");
+    Ok(())
+}
+
+/// All nodes lose power one write after their kernels have written everything back. A node that
+/// loses more than that almost always notices the damage itself, and does not start.
+async fn power_failure_after_one_write(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
+    cluster.nodes.values().for_each(|node| node.machine.write_back_disk());
+    let register = Action::register("the-job".parse()?, "first".parse()?, Meta::empty(), None);
+    cluster.client.call(Call::execute(Mode::Cp, &register)).await?;
+    sleep(Duration::from_secs(1)).await;
+
+    cluster.nodes.values().for_each(|node| node.machine.cut_power());
+    sleep(Duration::from_secs(1)).await;
+    cluster.nodes.keys().for_each(|id| cluster.start(*id));
+    // Raft's safety is checked after every step, at each node that has started.
+    sleep(Duration::from_secs(5)).await;
     Ok(())
 }
 

@@ -155,6 +155,14 @@ impl Drive {
         renames[..kept].iter().for_each(|change| apply(&mut files.durable_names, change));
         files.names.clone_from(&files.durable_names);
     }
+
+    /// Makes everything durable, as the kernel does by itself from time to time.
+    pub fn write_back(&self) {
+        let files = &mut *lock(&self.files);
+        files.inodes.iter_mut().for_each(|inode| inode.write_back(|| true));
+        files.renames.clear();
+        files.durable_names.clone_from(&files.names);
+    }
 }
 
 /// A disk as one process sees it.

@@ -181,6 +181,10 @@ impl Machine {
         self.note(&format!("DISK is {:?}", *self.0.drive.state.borrow()));
     }
 
+    pub fn write_back_disk(&self) {
+        self.0.drive.write_back();
+    }
+
     pub fn disk_space(&self) -> DiskSpace {
         self.0.drive.space()
     }
