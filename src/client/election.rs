@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use quorate_api::{EndTime, Filter, Meta, Mode, Name, Owner, Refusal, Token};
+use quorate_api::{EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Refusal, Token};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::bindings::{EntryStatus, NameLoss};
@@ -152,7 +152,7 @@ impl Election {
                     Some(Refusal::NameTaken { .. }) => {
                         on_wait(&error);
                         tokio::select! {
-                            waited = self.wait_until_free() => waited?,
+                            waited = self.wait_until_free(lease) => waited?,
                             _ = lease.lost() => {}
                         }
                     }
@@ -174,9 +174,9 @@ impl Election {
         lease.bind(self.client.register(&self.name, &self.owner).meta(&self.meta).action()?).await
     }
 
-    /// Waits until the name may be free. The watch begins with the state, because in `ap` it could
-    /// not resume from the revision of the refusal.
-    async fn wait_until_free(&self) -> Result<(), Error> {
+    /// Waits until the name may be free for this lease. The watch begins with the state, because in
+    /// `ap` it could not resume from the revision of the refusal.
+    async fn wait_until_free(&self, lease: &Lease) -> Result<(), Error> {
         let mut watch = self.client.watch(Filter { names: vec![self.name.clone()], ..Filter::default() }).with_state();
         // In `ap` there is no such timeout: it could end while all servers restart, and then this
         // candidate would take the name from a live holder.
@@ -188,7 +188,13 @@ impl Election {
                 update = watch.next() => update,
                 () = sleep_until_some(until) => return Ok(()),
             };
-            let is_taken = watch.entries().next().is_some();
+            // A registration whose response was lost can still win the name. This candidate keeps
+            // that grant alive, so it would wait for itself forever (protocol H2).
+            let is_own = |entry: &Entry| {
+                entry.lease == Some(lease.id())
+                    && matches!(&entry.holder, Holder::Owner(_, owner) if *owner == self.owner)
+            };
+            let is_taken = !watch.entries().all(is_own);
             match update {
                 Ok(WatchUpdate::Synced | WatchUpdate::Change(_)) if !is_taken => break,
                 Ok(WatchUpdate::Interrupted(_)) => absent_since = None,

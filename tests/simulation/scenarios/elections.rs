@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_api::{EndTime, Holder, Mode, Page, Refusal};
 use quorate_client::{Client, ClientEvent, Election, Group, HeldNameLoss, LeaseLoss, NameLoss};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::nodes::{Nodes, SOON, is_restored};
 use super::simulated;
@@ -39,6 +39,27 @@ fn a_name_has_one_holder_and_the_next_candidate_gets_it_at_once() {
             let next = timeout(Duration::from_secs(1), next).await.unwrap().unwrap().unwrap();
             assert!(next.token() > token);
             next.resign().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_candidate_does_not_wait_for_a_name_that_its_own_lease_has() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        for mode in Mode::ALL {
+            let client = client(&nodes, mode);
+            client.register("leader", "a").send().await.unwrap();
+            let election = Election::new(&client, "leader", "b").unwrap().ttl(TTL);
+            let candidate = tokio::spawn(async move { election.campaign().await });
+            sleep(Duration::from_secs(1)).await;
+
+            // The name passes to the candidate without ever being free, as it does when a grant
+            // whose response was lost wins a conflict.
+            let lease = client.leases(Page::default()).await.unwrap().items.remove(0).lease;
+            let granted = client.register("leader", "b").lease(&lease).takeover().send().await.unwrap();
+            let held = timeout(Duration::from_secs(1), candidate).await.expect("the candidate waits for itself");
+            assert_eq!(held.unwrap().unwrap().token(), granted.entry.token, "{mode}");
         }
     });
 }
