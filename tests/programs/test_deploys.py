@@ -233,6 +233,27 @@ class WithoutAgent(Deployment):
         self.assertEqual(self.finish(load), [])
 
 
+class EmptyService(Deployment):
+    run_flags = ("--drain", "1h")
+
+    def test_the_proxies_notice_the_last_leave_and_the_first_join(self):
+        # With their defaults, HAProxy needs 30 s for the leave, and nginx 10 s for the join.
+        for server in self.servers:
+            server.process.signal(signal.SIGTERM)
+        until("all have left", lambda: not self.listed())
+        left = time.monotonic()
+        for proxy, url in self.urls.items():
+            until(f"{proxy} has no server", lambda: send(url) is not None)
+        self.assertLess(time.monotonic() - left, 5)
+
+        self.start_server("127.0.0.15")
+        joined = time.monotonic()
+        self.until_reached(self.servers[-1:])
+        self.assertLess(time.monotonic() - joined, 5)
+        for server in self.servers:
+            server.process.kill()
+
+
 class Retries(Deployment):
     def count_attempts(self, proxy, method, body=None):
         """Returns how often a request arrives if each server disconnects after reading it."""

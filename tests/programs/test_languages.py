@@ -43,6 +43,10 @@ class Examples:
 
         until("the first instance finds both", lambda: peers() == both)
 
+        http(f"{self.agent.url}/v1/agent/service/register", "PUT", b'{"Name":"web","Port":1}')
+        until("it finds an instance without an address", lambda: peers() == both | {"127.0.0.1:1"})
+        http(f"{self.agent.url}/v1/agent/service/deregister/web", "PUT")
+
         second.kill()
         until("the health check notices the crash", lambda: peers() == {first_address})
         self.assertEqual(self.registered(), both)
@@ -69,7 +73,8 @@ class Examples:
 
 class WithQuorate(Examples, ProgramTest):
     def setUp(self):
-        self.agent = Agent(self.box, "cp", Cluster(self.box).urls, ["--service-mode", "ap"])
+        flags = ["--service-mode", "ap", "--advertise", "127.0.0.1"]
+        self.agent = Agent(self.box, "cp", Cluster(self.box).urls, flags)
 
 
 class WithConsul(Examples, ProgramTest):

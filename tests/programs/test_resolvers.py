@@ -174,6 +174,11 @@ class Resolving:
         self.join("stuck", *[f"host{number}.silent.example" for number in range(50)])
         self.join("partly", "10.0.0.1", "other.silent.example")
         self.join("web", "web1.corp.example")
+        others = [f"stuck{number}" for number in range(6)]
+        for service in others:
+            self.join(service, "10.0.0.2", *[f"{service}-{number}.silent.example" for number in range(16)])
+        for service in others:
+            self.assert_resolves(f"{service}.service.quorate", "10.0.0.2")
         query = self.box.start("dig", "@127.0.0.1", f"-p{self.agent_port}", "stuck.service.quorate")
         until("a lookup hangs", lambda: select.select([self.silent], [], [], 0)[0])
         self.assert_resolves("web.service.quorate", "10.9.0.1")

@@ -47,7 +47,7 @@ impl Default for Weights {
     }
 }
 
-/// A further address of an instance, which the agent stores without interpreting it.
+/// A further address of an instance, which can be any text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaggedAddress {
     pub address: String,

@@ -56,6 +56,13 @@ impl Instance {
         self.details.as_ref().and_then(|details| details.node_address.as_ref()).unwrap_or(&self.host)
     }
 
+    /// Returns the address that a dual-stack instance has registered for its other IP version.
+    pub fn second_host(&self) -> Option<Host> {
+        let Host::Ip(ip) = self.host else { return None };
+        let tag = if ip.is_ipv4() { "lan_ipv6" } else { "lan_ipv4" };
+        self.details.as_ref()?.tagged_addresses.get(tag)?.address.parse().ok().map(Host::Ip)
+    }
+
     /// Returns whether no check has a warning. A critical instance is not a member at all.
     pub fn is_passing(&self) -> bool {
         self.details.iter().flat_map(|details| &details.checks).all(|check| check.status == HealthStatus::Passing)

@@ -16,10 +16,13 @@ const REFRESH_AGE: Duration = Duration::from_secs(5);
 const STALE_AGE: Duration = Duration::from_secs(30);
 const HOSTS_MAX: usize = 4_096;
 const ADDRESSES_PER_HOST_MAX: usize = 32;
-const THREADS_MAX: usize = 32;
-/// One query gets a quarter of each limit, so that one group cannot starve the others.
+/// One query gets a quarter of the cache, so that one group cannot starve the others.
 const HOSTS_PER_QUERY_MAX: usize = HOSTS_MAX / 4;
-const THREADS_PER_QUERY_MAX: usize = THREADS_MAX / 4;
+const THREADS_MAX: usize = 160;
+/// Each query gets one thread, and more only from this pool. So the services of a DNS zone that
+/// hangs leave threads for the others.
+const EXTRA_THREADS_MAX: usize = 32;
+const THREADS_PER_QUERY_MAX: usize = 8;
 
 /// The latest results for host names.
 ///
@@ -31,6 +34,7 @@ const THREADS_PER_QUERY_MAX: usize = THREADS_MAX / 4;
 pub(super) struct HostCache {
     hosts: Mutex<HashMap<String, CachedHost>>,
     threads: Semaphore,
+    extra_threads: Semaphore,
     domain: String,
 }
 
@@ -61,7 +65,8 @@ pub(super) struct HostReader<'a> {
 
 impl HostCache {
     pub fn new(domain: String) -> Arc<Self> {
-        Arc::new(Self { hosts: Mutex::default(), threads: Semaphore::new(THREADS_MAX), domain })
+        let extra_threads = Semaphore::new(EXTRA_THREADS_MAX);
+        Arc::new(Self { hosts: Mutex::default(), threads: Semaphore::new(THREADS_MAX), extra_threads, domain })
     }
 
     pub fn reader(self: &Arc<Self>) -> HostReader<'_> {
@@ -72,7 +77,8 @@ impl HostCache {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn drain(self: Arc<Self>, queue: Arc<Mutex<Vec<String>>>, _running: watch::Sender<()>) {
+    async fn drain(self: Arc<Self>, queue: Arc<Mutex<Vec<String>>>, is_extra: bool, _running: watch::Sender<()>) {
+        let Ok(_permit) = is_extra.then(|| self.extra_threads.try_acquire()).transpose() else { return };
         let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
         while let Some(host) = next() {
             let result = self.resolve_on_thread(host.clone()).await;
@@ -154,8 +160,8 @@ impl HostReader<'_> {
         });
         let workers = self.due.len().min(THREADS_PER_QUERY_MAX);
         let queue = Arc::new(Mutex::new(self.due));
-        for _ in 0..workers {
-            tokio::spawn(self.cache.clone().drain(queue.clone(), running.clone()));
+        for worker in 0..workers {
+            tokio::spawn(self.cache.clone().drain(queue.clone(), worker > 0, running.clone()));
         }
 
         if self.reads > HOSTS_PER_QUERY_MAX || hosts.len() >= HOSTS_MAX {

@@ -52,13 +52,15 @@ pub(super) enum Attempt {
 /// A host that a name leads to.
 struct Destination {
     host: Host,
+    /// Only address queries use it.
+    second_host: Option<Host>,
     port: Option<u16>,
     weight: u16,
 }
 
 impl Destination {
     fn without_port(host: Host) -> Self {
-        Self { host, port: None, weight: 1 }
+        Self { host, second_host: None, port: None, weight: 1 }
     }
 }
 
@@ -220,16 +222,20 @@ impl Zone {
                 let state = self.catalogs.services.read();
                 let instances = state.instances(&service, tag.as_deref().as_slice())?.into_iter();
                 instances
-                    .map(|it| Destination { host: it.host.clone(), port: Some(it.port), weight: it.weight() })
+                    .map(|it| Destination {
+                        host: it.host.clone(),
+                        second_host: it.second_host(),
+                        port: Some(it.port),
+                        weight: it.weight(),
+                    })
                     .collect()
             }
             Question::Owner(name) => {
                 let state = self.catalogs.names.read();
-                Vec::from_iter(state.owner(&name)?.map(|(host, port)| Destination {
-                    host: host.clone(),
-                    port,
-                    weight: 1,
-                }))
+                let owner = state.owner(&name)?;
+                Vec::from_iter(
+                    owner.map(|(host, port)| Destination { port, ..Destination::without_port(host.clone()) }),
+                )
             }
             Question::Node(node) => self.node_addresses(&node)?.into_iter().map(Destination::without_port).collect(),
             Question::Address(ip) => vec![Destination::without_port(Host::Ip(ip))],
@@ -309,7 +315,7 @@ impl Zone {
         expansion: &mut Expansion,
     ) {
         let record = |data| Record::from_rdata(query.name.clone(), TTL, data);
-        let hosts = destinations.iter().map(|it| &it.host).collect::<BTreeSet<_>>();
+        let hosts = destinations.iter().flat_map(|it| it.second_host.iter().chain([&it.host])).collect::<BTreeSet<_>>();
         let mut ips = BTreeSet::new();
         hosts.iter().for_each(|host| self.expand(host, 0, expansion, &mut ips));
 
@@ -333,7 +339,7 @@ impl Zone {
         expansion: &mut Expansion,
     ) {
         let mut added = BTreeSet::new();
-        for Destination { host, port, weight } in destinations.iter().take(RECORDS_MAX) {
+        for Destination { host, port, weight, .. } in destinations.iter().take(RECORDS_MAX) {
             let target = match host {
                 Host::Ip(ip) => self.address_name(*ip),
                 Host::Name(name) => host_name(name),

@@ -66,6 +66,14 @@ fn a_service_is_a_member_while_no_check_is_critical() {
 }
 
 #[test]
+fn a_dual_stack_service_has_both_addresses_in_dns() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    let tagged = json!({ "TaggedAddresses": { "lan_ipv6": { "Address": "fd00::4", "Port": 80 } } });
+    agent.put("service/register", &web("a", 80, tagged));
+    assert_eq!(agent.records("web.service.quorate", RecordType::ANY), ["10.0.0.1", "fd00::4"]);
+}
+
+#[test]
 fn two_ids_with_one_address_are_one_member() {
     let (nodes, agent) = node_and_agent(&[]);
     let fencing_token =
