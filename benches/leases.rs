@@ -103,7 +103,7 @@ async fn health(program: &Path) {
     let idle = at_rest(&cluster).await;
     let (before, begun) = (cluster.used(), Instant::now());
     let call = |caller: Arc<Caller>, _| async move {
-        caller.call(Call::ready(None), &CallOptions::within(TIMEOUT)).await.expect("it is well");
+        caller.call(Call::ready(None), &CallOptions::with_timeout(TIMEOUT)).await.expect("it is well");
     };
     let calls = f64::from(paced(&cluster, call).await + paced(&cluster, call).await);
     let used = percent(cluster.used().since(before), begun.elapsed()) - idle;
@@ -339,7 +339,7 @@ async fn poll_status(url: String, wait: Duration) {
     loop {
         due.tick().await;
         // A busy node answers the next poll.
-        let _ = caller.call(Call::cluster(), &CallOptions::within(TIMEOUT)).await;
+        let _ = caller.call(Call::cluster(), &CallOptions::with_timeout(TIMEOUT)).await;
     }
 }
 

@@ -109,14 +109,14 @@ async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Fai
 /// Cuts a node off from all its peers, or heals it.
 async fn cut_off(node: &Caller, cut: bool) -> Result<(), Failure> {
     let mut faults = Faults::default();
-    let cluster = node.call(Call::cluster(), &CallOptions::within(TIMEOUT)).await?;
+    let cluster = node.call(Call::cluster(), &CallOptions::with_timeout(TIMEOUT)).await?;
     for peer in cluster.nodes.iter().filter(|peer| cut && peer.id != cluster.node) {
         let mut links = PeerFaults::default();
         links.incoming.drop = true;
         links.outgoing.drop = true;
         faults.peers.insert(peer.id, links);
     }
-    node.call(Call::set_faults(&faults), &CallOptions::within(TIMEOUT)).await?;
+    node.call(Call::set_faults(&faults), &CallOptions::with_timeout(TIMEOUT)).await?;
     Ok(())
 }
 

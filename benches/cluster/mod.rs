@@ -52,7 +52,10 @@ impl Cluster {
         let begun = Instant::now();
         for caller in &cluster.callers {
             for mode in [Mode::Cp, Mode::Ap] {
-                while caller.call(Call::ready(Some(mode)), &CallOptions::within(Duration::from_secs(1))).await.is_err()
+                while caller
+                    .call(Call::ready(Some(mode)), &CallOptions::with_timeout(Duration::from_secs(1)))
+                    .await
+                    .is_err()
                 {
                     assert!(begun.elapsed() < TIMEOUT, "the cluster does not serve");
                     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -82,8 +85,9 @@ impl Cluster {
     pub async fn log_len(&self) -> u64 {
         let mut len = 0;
         for caller in &self.callers {
-            len =
-                len.max(caller.call(Call::cluster(), &CallOptions::within(TIMEOUT)).await.expect("it serves").applied);
+            len = len.max(
+                caller.call(Call::cluster(), &CallOptions::with_timeout(TIMEOUT)).await.expect("it serves").applied,
+            );
         }
         len
     }

@@ -101,7 +101,7 @@ impl Agent {
     }
 
     fn service_client(&self) -> Client {
-        self.client.in_mode(self.config.service_mode.unwrap_or(self.client.mode()))
+        self.client.with_mode(self.config.service_mode.unwrap_or(self.client.mode()))
     }
 
     /// Starts one watch for each mode that the agent uses.

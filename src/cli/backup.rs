@@ -83,7 +83,7 @@ pub(super) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
     // The long timeout is for a large table. If no server answers at once, the user should know.
     connect::run(client.map(|client| async move {
         tokio::select! {
-            exit = download(client.asking_once(), args.file.as_deref()) => exit,
+            exit = download(client.without_retries(), args.file.as_deref()) => exit,
             () = super::serve::stop_signal() => anyhow::bail!("no backup: interrupted"),
         }
     }))

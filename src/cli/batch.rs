@@ -73,5 +73,5 @@ fn parse(args: &BatchArgs) -> Result<(Client, Vec<Action>), UsageError> {
     };
     let actions = commands.iter().copied().enumerate().map(read).collect::<Result<_, _>>()?;
     let client = args.connect.client()?;
-    Ok((args.acks.acks.map_or_else(|| client.clone(), |nodes| client.writing_to(nodes)), actions))
+    Ok((args.acks.acks.map_or_else(|| client.clone(), |nodes| client.with_acks(nodes)), actions))
 }

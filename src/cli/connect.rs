@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{Code, FailureReason, Mode, Token};
-use quorate_client::{Builder, Cause, Causes, Client, ClientEvent, Error};
+use quorate_client::{Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
 use quorate_server::number;
 use rand::seq::SliceRandom;
 
@@ -135,7 +135,7 @@ impl Servers {
         Ok(self.builder(mode, timeout)?.build()?)
     }
 
-    fn builder(&self, mode: Mode, timeout: Duration) -> Result<Builder, UsageError> {
+    fn builder(&self, mode: Mode, timeout: Duration) -> Result<ClientBuilder, UsageError> {
         let files = AccessFiles {
             credential: self.credential_file.as_deref(),
             roots: self.tls_roots.as_deref(),
@@ -156,7 +156,7 @@ impl Servers {
 
 impl AccessFiles<'_> {
     /// Reads the files into the settings of a client.
-    pub fn add_to(self, mut builder: Builder) -> Result<Builder, UsageError> {
+    pub fn add_to(self, mut builder: ClientBuilder) -> Result<ClientBuilder, UsageError> {
         let credential = match self.credential {
             Some(file) => Some(String::from_utf8_lossy(&read(file)?).trim().to_owned()),
             // There is no flag for the token, because every user of a machine can read flags.
@@ -211,6 +211,7 @@ pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
         Error::Unknown(causes) => ("unknown, perhaps applied", causes, Exit::Unknown),
         Error::Refused(_) => return (error.to_string(), Exit::No),
         Error::Invalid(_) => return (error.to_string(), Exit::Usage),
+        _ => return (error.to_string(), Exit::Unknown),
     };
     let advice = match exit {
         Exit::Unknown => "check whether it was applied before you repeat it",
@@ -225,7 +226,7 @@ pub(super) fn explain_wait(error: &Error) -> String {
         Error::NotApplied(causes) | Error::Unanswered(causes) | Error::Unknown(causes) => {
             by_server(causes, advice(causes.first(), ""))
         }
-        Error::Refused(_) | Error::Invalid(_) => error.to_string(),
+        _ => error.to_string(),
     }
 }
 
@@ -258,6 +259,6 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
         Cause::Rejected { code: Code::WrongCluster, .. } => {
             "check --endpoints and --cluster-id (QUORATE_CLUSTER_ID); a restore creates a new id"
         }
-        Cause::Lost(_) | Cause::Garbled(_) | Cause::Server(_) | Cause::Rejected { .. } => "",
+        _ => "",
     }
 }

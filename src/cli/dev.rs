@@ -204,7 +204,7 @@ impl LocalNode {
         let Ok(caller) = Caller::new(&self.url) else { return false };
         let deadline = Instant::now() + START_MAX;
         while Instant::now() < deadline {
-            if caller.call(Call::ready(None), &CallOptions::within(ANSWER_MAX)).await.is_ok() {
+            if caller.call(Call::ready(None), &CallOptions::with_timeout(ANSWER_MAX)).await.is_ok() {
                 return true;
             }
             sleep(POLL_PERIOD).await;

@@ -33,9 +33,9 @@ fn describe_event(event: &ClientEvent) -> String {
     match event {
         ClientEvent::Moved { from, to, reason } => {
             let why = match reason {
-                MoveReason::Failed => "does not answer",
                 MoveReason::Unsure => "is or was cut off, or has just started, and the new server reaches a majority",
                 MoveReason::LeaseUnknown => "does not know the lease",
+                _ => "does not answer",
             };
             format!("moved to {to}, because {from} {why}")
         }
@@ -58,6 +58,7 @@ fn describe_event(event: &ClientEvent) -> String {
             Holder::Owner(..) => format!("{} again, token {}", describe(entry), entry.token),
             Holder::Member(group, member) => format!("{member} has joined {group} again, token {}", entry.token),
         },
+        other => format!("{other:?}"),
     }
 }
 

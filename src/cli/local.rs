@@ -110,7 +110,7 @@ impl NodeList {
 async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
     let mut leaders = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
-        let status = Caller::new(&node.url)?.call(Call::cluster(), &CallOptions::within(ANSWER_MAX)).await;
+        let status = Caller::new(&node.url)?.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_MAX)).await;
         if let Some(status) = status.ok().filter(|status| status.leader == Some(status.node)) {
             leaders.insert(status.term, node.node);
         }
@@ -234,7 +234,7 @@ async fn set_links(nodes: &[NodeBody], cut_off_from: impl Fn(u16) -> BTreeSet<u1
         let peers = cut_off_from(node.node).into_iter();
         let cut = |peer| (NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
         let faults = Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>(), ..Faults::default() };
-        let set = Caller::new(&node.url)?.call(Call::set_faults(&faults), &CallOptions::within(ANSWER_MAX)).await;
+        let set = Caller::new(&node.url)?.call(Call::set_faults(&faults), &CallOptions::with_timeout(ANSWER_MAX)).await;
         set.with_context(|| format!("node {} did not take the change", node.node))?;
         reached += 1;
     }

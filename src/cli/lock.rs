@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{Meta, Mode, Name, Owner, Refusal};
-use quorate_client::{BootInstant, Client, Election, Error, HeldName, LeaseLoss};
+use quorate_client::{BootInstant, Client, Election, Error, HeldEntry, LeaseLoss};
 use quorate_server::STDERR;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -116,7 +116,7 @@ async fn hold_and_run(
 }
 
 /// Gets the name. Says why it waits, once for each holder and once for each outage.
-async fn hold(election: &Election, no_wait: bool) -> Result<HeldName, Error> {
+async fn hold(election: &Election, no_wait: bool) -> Result<HeldEntry, Error> {
     if no_wait {
         return election.try_now().await;
     }
@@ -147,7 +147,7 @@ fn default_owner() -> Owner {
 /// Runs the command until it and its descendants have ended. Also returns why the guard has stopped
 /// them, in case it has.
 async fn run_command(
-    held: &HeldName,
+    held: &HeldEntry,
     args: &LockArgs,
     signals: &mut SignalRelay,
 ) -> anyhow::Result<(ProgramEnd, String)> {
@@ -175,7 +175,7 @@ async fn run_command(
     }
 }
 
-fn deadline(held: &HeldName) -> Deadline {
+fn deadline(held: &HeldEntry) -> Deadline {
     // The clock is read first, so a pause between the two readings only makes the deadline earlier.
     let now = BootInstant::now();
     let left = held.remaining();

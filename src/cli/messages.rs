@@ -132,6 +132,7 @@ async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Ex
             (InboxUpdate::Gap { lost }, Format::Json) => Some(json(&InboxLine::Gap { lost: *lost })),
             (InboxUpdate::Message(message), Format::Text) => Some(text(message)),
             (InboxUpdate::Message(message), Format::Json) => Some(json(&InboxLine::Message(message_body(message)))),
+            _ => continue,
         };
         let mut out = io::stdout().lock();
         // A reader that hangs up ends the inbox.

@@ -254,12 +254,12 @@ pub(super) fn run(command: RegistryCommand) -> anyhow::Result<Exit> {
 
 async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exit {
     match command {
-        ParsedCommand::Command(action, options) => match client.with(options).execute(&action).await {
+        ParsedCommand::Command(action, options) => match client.with_options(options).execute(&action).await {
             Ok(reply) => print_outcome(&action, &reply, format),
             Err(error) => connect::report(&error),
         },
         ParsedCommand::DeletePrefix(request, options) => {
-            delete_prefix::run(&client.with(options), request, format).await
+            delete_prefix::run(&client.with_options(options), request, format).await
         }
         ParsedCommand::Hold(hold) => hold.await,
         ParsedCommand::Query(query, options) => {
@@ -267,7 +267,7 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
                 Some(Consistency::Quorum(_)) => "ask fewer nodes with a smaller --r",
                 _ => "read what this node has with --consistency stale",
             };
-            match client.with(options).query(&query).await {
+            match client.with_options(options).query(&query).await {
                 Ok(reply) => print_answer(&query, &reply, format),
                 Err(error) => connect::report_with(&error, without_majority),
             }
@@ -300,11 +300,11 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
     Ok(match command {
         RegistryCommand::Register { name, owner, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
             let election =
-                Election::new(&reporting_client(connect)?.with(write(acks)?), name, owner)?.ttl(ttl).meta(meta);
+                Election::new(&reporting_client(connect)?.with_options(write(acks)?), name, owner)?.ttl(ttl).meta(meta);
             ParsedCommand::Hold(Box::pin(hold_name(election, connect.format())))
         }
         RegistryCommand::Join { group, member, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
-            let group = quorate_client::Group::new(&reporting_client(connect)?.with(write(acks)?), group)?;
+            let group = quorate_client::Group::new(&reporting_client(connect)?.with_options(write(acks)?), group)?;
             ParsedCommand::Hold(Box::pin(hold_membership(group, member, meta, ttl, connect.format())))
         }
         RegistryCommand::Register { name, owner, meta, until: UntilArgs { lease, .. }, condition, acks, .. } => {

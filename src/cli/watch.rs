@@ -77,7 +77,7 @@ async fn print_updates(mut watch: Watch, format: Format, count: Option<u64>, ini
             Ok(WatchUpdate::Synced) if !initial => WatchUpdate::Progress { quorum: None },
             Ok(update) => update,
             Err(WatchError::Rejected(causes)) => return connect::report(&Error::Unanswered(causes)),
-            Err(error @ WatchError::Compacted { .. }) => {
+            Err(error) => {
                 eprintln!("quorate: {error}; watch with --initial");
                 return Exit::No;
             }
@@ -125,6 +125,7 @@ fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> 
         WatchUpdate::Sure => WatchEvent::Sure,
         WatchUpdate::Resync => WatchEvent::Resync,
         WatchUpdate::Interrupted(cause) => return note(&interruption(cause)),
+        _ => return Vec::new(),
     };
     let data = String::from_utf8(event::data(&watch_event, position)).expect("JSON is UTF-8");
     let data = RawValue::from_string(data).expect("what was written as JSON is JSON");
@@ -137,12 +138,12 @@ fn text_lines(update: &WatchUpdate) -> Vec<String> {
     match update {
         WatchUpdate::State(entries) => entries.iter().map(|entry| line(&entry.revision, "exists", entry, "")).collect(),
         WatchUpdate::Change(changes) => changes.changes.iter().map(|change| change_line(changes, change)).collect(),
-        WatchUpdate::Synced | WatchUpdate::Progress { .. } => Vec::new(),
         WatchUpdate::Stalled => note("note: this server has no leader; another one is tried"),
         WatchUpdate::Unsure => note(UNSURE_NOTE),
         WatchUpdate::Sure => note("note: the watch has a node that is sure now"),
         WatchUpdate::Resync => note("note: changes were missed; what was printed before may be out of date"),
         WatchUpdate::Interrupted(cause) => note(&interruption(cause)),
+        _ => Vec::new(),
     }
 }
 

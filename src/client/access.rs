@@ -15,6 +15,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName,
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::addresses::Host;
+use super::error::{BoxedError, IoError};
 use super::world::{self, ClientWorld};
 
 /// The credential for servers, and the certificates that verify them. By default there is no
@@ -51,15 +52,24 @@ impl AccessToken {
 
 /// Why a credential, cluster id or certificate cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AccessError {
     #[error("a token may have visible ASCII characters only")]
     Token,
     #[error("a cluster id may have visible ASCII characters only")]
     ClusterId,
     #[error("cannot use the CA certificate: {0}")]
-    Roots(String),
+    Roots(#[source] IoError),
     #[error("cannot use the client certificate: {0}")]
-    Identity(String),
+    Identity(#[source] IoError),
+}
+
+fn bad_roots(why: impl Into<BoxedError>) -> AccessError {
+    AccessError::Roots(IoError::other(why))
+}
+
+fn bad_identity(why: impl Into<BoxedError>) -> AccessError {
+    AccessError::Identity(IoError::other(why))
 }
 
 /// A client's own certificate chain, its own certificate first, and the key, both in PEM.
@@ -67,6 +77,12 @@ pub enum AccessError {
 pub struct TlsIdentity<'a> {
     pub certificate: &'a [u8],
     pub key: &'a [u8],
+}
+
+impl fmt::Debug for TlsIdentity<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsIdentity").finish_non_exhaustive()
+    }
 }
 
 impl Access {
@@ -95,17 +111,16 @@ impl Access {
     /// Trusts servers whose certificates go back to one of these roots (PEM). `identity` is shown
     /// to servers that require a client certificate.
     pub fn tls(mut self, roots: &[u8], identity: Option<TlsIdentity<'_>>) -> Result<Self, AccessError> {
-        let bad_roots = |why: &dyn fmt::Display| AccessError::Roots(why.to_string());
         let mut store = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(roots) {
-            store.add(root.map_err(|why| bad_roots(&why))?).map_err(|why| bad_roots(&why))?;
+            store.add(root.map_err(bad_roots)?).map_err(bad_roots)?;
         }
         if store.is_empty() {
-            return Err(bad_roots(&"the file has no certificate"));
+            return Err(bad_roots("the file has no certificate"));
         }
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
-            .map_err(|why| bad_roots(&why))?
+            .map_err(bad_roots)?
             .with_root_certificates(store);
         self.tls = Some(Arc::new(with_identity(builder, identity)?));
         Ok(self)
@@ -117,7 +132,7 @@ impl Access {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
-            .map_err(|why| AccessError::Roots(why.to_string()))?
+            .map_err(bad_roots)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AnyServer(provider)));
         self.tls = Some(Arc::new(with_identity(builder, identity)?));
@@ -130,10 +145,9 @@ fn with_identity(
     identity: Option<TlsIdentity<'_>>,
 ) -> Result<ClientConfig, AccessError> {
     let Some(TlsIdentity { certificate, key }) = identity else { return Ok(builder.with_no_client_auth()) };
-    let bad = |why: &dyn fmt::Display| AccessError::Identity(why.to_string());
-    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>().map_err(|why| bad(&why))?;
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|why| bad(&why))?;
-    builder.with_client_auth_cert(chain, key).map_err(|why| bad(&why))
+    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>().map_err(bad_identity)?;
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(bad_identity)?;
+    builder.with_client_auth_cert(chain, key).map_err(bad_identity)
 }
 
 /// Checks that a server has the key of its certificate, but not whose certificate it is.
@@ -183,6 +197,7 @@ impl fmt::Debug for Access {
 
 /// Why a text cannot be used as the URL of a server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum UrlError {
     #[error("{url:?} is not http://HOST:PORT or https://HOST:PORT")]
     Malformed { url: String },

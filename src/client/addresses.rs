@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::error::IoError;
 use super::world::{ByteStream, ClientWorld};
 
 /// The age at which a name is looked up again, and the age at which it is after a failure.
@@ -36,7 +37,7 @@ pub(super) struct Host {
 #[derive(Debug)]
 struct Lookup {
     /// At least one address, or why there is none.
-    found: Result<Arc<[SocketAddr]>, String>,
+    found: Result<Arc<[SocketAddr]>, IoError>,
     /// When the last lookup began. None: the name is an address, or was never looked up.
     began: Option<Instant>,
     is_running: bool,
@@ -44,7 +45,7 @@ struct Lookup {
 
 impl Host {
     pub fn new(name: &str) -> Self {
-        let found = name.parse().map(|address: SocketAddr| Arc::from([address])).map_err(|_| String::new());
+        let found = name.parse().map(|address: SocketAddr| Arc::from([address])).map_err(IoError::other);
         Self { name: name.into(), lookup: watch::Sender::new(Lookup { found, began: None, is_running: false }) }
     }
 
@@ -59,7 +60,7 @@ impl Host {
     }
 
     /// Returns at least one address. The first lookup may take any time.
-    pub async fn addresses(&self) -> Result<Arc<[SocketAddr]>, String> {
+    pub async fn addresses(&self) -> Result<Arc<[SocketAddr]>, IoError> {
         self.refresh(AGE_MAX);
         let running = {
             let lookup = self.lookup.borrow();
@@ -107,8 +108,8 @@ impl Host {
             lookup.found = match result {
                 Ok(found) if !found.is_empty() => Ok(in_order(found, &known).into()),
                 _ if !known.is_empty() => Ok(known),
-                Ok(_) => Err(format!("{} has no address", self.name)),
-                Err(error) => Err(error.to_string()),
+                Ok(_) => Err(IoError::other(format!("{} has no address", self.name))),
+                Err(error) => Err(error.into()),
             };
         });
     }

@@ -15,6 +15,7 @@ const FORMER_LEASES_MAX: usize = 64;
 
 /// Why a name was lost although its owner is alive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum NameLoss {
     #[error("the name was taken over or unregistered")]
     Ended { was: Holder },

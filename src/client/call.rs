@@ -18,7 +18,7 @@ use serde_json::value::RawValue;
 
 use super::access::AccessToken;
 use super::connection::Response;
-use super::error::{Cause, CommandError};
+use super::error::{Cause, CommandError, IoError};
 use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;
@@ -45,6 +45,12 @@ pub struct Call<'a, T, E> {
     pub(crate) target: Target,
     /// The token to send in place of the client's own.
     pub(crate) token: Option<&'a AccessToken>,
+}
+
+impl<T, E> std::fmt::Debug for Call<'_, T, E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Call").field("resend", &self.resend).field("target", &self.target).finish_non_exhaustive()
+    }
 }
 
 type MakeRequest<'a, E> = Box<dyn Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a>;
@@ -89,7 +95,7 @@ impl<'a, T, E> Call<'a, T, E> {
 
     /// Sends the call with somebody else's token, or with none, and never with the client's own.
     /// For a program that passes calls on.
-    pub fn with_token(self, token: &'a AccessToken) -> Self {
+    pub fn with_access_token(self, token: &'a AccessToken) -> Self {
         Self { token: Some(token), ..self }
     }
 
@@ -117,7 +123,7 @@ impl<'a> Call<'a, (), ()> {
         let request = move |options: &CallOptions| {
             let Some(body) = batch::commands(actions) else {
                 let why = "a batch takes no command of a lease".to_owned();
-                return Err(CommandError::NotApplied(Cause::Unreachable(why)));
+                return Err(CommandError::NotApplied(Cause::Unreachable(IoError::other(why))));
             };
             let mut prepared = request::post(mode, format!("/v1/{mode}/batch"), body, options);
             request::push_acks(&mut prepared.path, mode, options);

@@ -18,7 +18,7 @@ use super::access::{Access, AccessToken, Endpoint, UrlError};
 use super::addresses::Host;
 use super::call::{Call, Target};
 use super::connection::{Connection, Response, ResponseStart};
-use super::error::{CallError, Cause, CommandError};
+use super::error::{CallError, Cause, CommandError, IoError};
 use super::options::CallOptions;
 use super::request::PreparedRequest;
 use super::world::ClientWorld;
@@ -61,7 +61,7 @@ impl Caller {
     }
 
     /// Returns a client of the same server that sends another access token.
-    pub(super) fn with_token(&self, token: &AccessToken) -> Self {
+    pub(super) fn with_access_token(&self, token: &AccessToken) -> Self {
         Self { endpoint: Endpoint { credential: token.clone(), ..self.endpoint.clone() }, idle: Mutex::default() }
     }
 
@@ -96,7 +96,7 @@ impl Caller {
         timeout: Duration,
     ) -> Result<T, CommandError> {
         let deadline = Instant::now() + timeout;
-        let left = || CallOptions::within(deadline.saturating_duration_since(Instant::now()));
+        let left = || CallOptions::with_timeout(deadline.saturating_duration_since(Instant::now()));
         let refused = match self.call_here(call, &left()).await.map_err(E::into_command_error) {
             Err(error @ CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. }))) => error,
             result => return result,
@@ -119,14 +119,18 @@ impl Caller {
         let leader = here.nodes.iter().find(|node| Some(node.id) == here.leader)?;
         let caller = Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
         // From here, the address may lead to another node, even to one of another cluster.
-        let there = caller.call_here(&Call::cluster(), &CallOptions::within(timeout)).await.ok()?;
+        let there = caller.call_here(&Call::cluster(), &CallOptions::with_timeout(timeout)).await.ok()?;
         ((there.cluster, there.node) == (here.cluster.clone(), leader.id)).then_some(caller)
     }
 
     /// Gets a path as it is. Returns the status and the body.
     pub async fn get(&self, path: &str, timeout: Duration) -> Result<(u16, Bytes), Cause> {
         let response = self
-            .exchange(PreparedRequest::get(path.to_owned()), &self.endpoint.credential, &CallOptions::within(timeout))
+            .exchange(
+                PreparedRequest::get(path.to_owned()),
+                &self.endpoint.credential,
+                &CallOptions::with_timeout(timeout),
+            )
             .await
             .map_err(Cause::from_command_error)?;
         Ok((response.status, response.body))
@@ -159,7 +163,7 @@ impl Caller {
         let body =
             serde_json::to_vec(body).map_err(|error| CommandError::NotApplied(Cause::Garbled(error.to_string())))?;
         let prepared = PreparedRequest { method: Method::POST, path: path.to_owned(), headers: Vec::new(), body };
-        let response = self.exchange(prepared, &self.endpoint.credential, &CallOptions::within(timeout)).await?;
+        let response = self.exchange(prepared, &self.endpoint.credential, &CallOptions::with_timeout(timeout)).await?;
         Ok((response.status, response.body))
     }
 
@@ -202,7 +206,9 @@ impl Caller {
             builder = builder.header(name, value);
         }
         builder.body(Full::new(Bytes::from(prepared.body))).map_err(|error| {
-            CommandError::NotApplied(Cause::Unreachable(format!("the request cannot be put into HTTP: {error}")))
+            CommandError::NotApplied(Cause::Unreachable(IoError::other(format!(
+                "the request cannot be put into HTTP: {error}"
+            ))))
         })
     }
 
@@ -238,10 +244,11 @@ impl Caller {
 
     async fn connect(&self, deadline: Instant) -> Result<Connection, Cause> {
         let opened = timeout_at(deadline, Connection::open(&self.endpoint)).await;
-        let mut connection = opened.unwrap_or_else(|_| Err(Cause::Unreachable("timed out".to_owned())))?;
+        let mut connection = opened
+            .unwrap_or_else(|_| Err(Cause::Unreachable(std::io::Error::from(std::io::ErrorKind::TimedOut).into())))?;
         match connection.is_ready().await {
             true => Ok(connection),
-            false => Err(Cause::Unreachable("the connection was closed at once".to_owned())),
+            false => Err(Cause::Unreachable(IoError::other("the connection was closed at once"))),
         }
     }
 

@@ -1,5 +1,6 @@
 //! The client of a cluster: it sends each call to a server that can answer.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use tokio::time::Instant;
 use super::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
 use super::call::{Call, Resend};
 use super::caller::Caller;
-use super::error::{CallError, CommandError, Error};
+use super::error::{CallError, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::failover::{Attempt, Position, Servers};
 use super::options::CallOptions;
@@ -47,8 +48,9 @@ pub struct Client {
 }
 
 /// The settings of a new [`Client`].
-#[derive(Clone, Debug, Default)]
-pub struct Builder {
+#[derive(Clone, Default)]
+#[must_use = "a builder does nothing before `build`"]
+pub struct ClientBuilder {
     endpoints: Vec<String>,
     mode: Option<Mode>,
     timeout: Option<Duration>,
@@ -60,18 +62,31 @@ pub struct Builder {
     world: Option<Arc<dyn ClientWorld>>,
 }
 
+/// Leaves out the access token and the private key.
+impl fmt::Debug for ClientBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientBuilder")
+            .field("endpoints", &self.endpoints)
+            .field("mode", &self.mode)
+            .field("timeout", &self.timeout)
+            .field("cluster_id", &self.cluster_id)
+            .finish_non_exhaustive()
+    }
+}
+
 /// Why a [`Client`] cannot be built.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum BuildError {
     #[error("a client needs at least one endpoint")]
     NoEndpoint,
-    #[error("{0}")]
+    #[error(transparent)]
     Url(#[from] UrlError),
-    #[error("{0}")]
+    #[error(transparent)]
     Access(#[from] AccessError),
 }
 
-impl Builder {
+impl ClientBuilder {
     /// Adds servers of one cluster: `http://HOST:PORT` or `https://HOST:PORT`. The first is asked
     /// first. If a name has several addresses, each of them counts as a server.
     pub fn endpoints<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
@@ -142,7 +157,7 @@ impl Builder {
         match &self.roots {
             Some(roots) => access = access.tls(roots, identity)?,
             None if identity.is_some() => {
-                return Err(AccessError::Identity("a CA certificate is needed, too".to_owned()).into());
+                return Err(AccessError::Identity(IoError::other("a CA certificate is needed, too")).into());
             }
             None => {}
         }
@@ -161,8 +176,8 @@ impl Builder {
 
 /// The settings of a client. Each of these methods returns a changed copy.
 impl Client {
-    pub fn builder() -> Builder {
-        Builder::default()
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
     }
 
     pub fn mode(&self) -> Mode {
@@ -170,49 +185,58 @@ impl Client {
     }
 
     /// Returns a client of the same servers' registry of that mode.
-    pub fn in_mode(&self, mode: Mode) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_mode(&self, mode: Mode) -> Self {
         Self { mode, ..self.clone() }
     }
 
     /// Returns a client that sends another access token, over connections of its own. For a single
-    /// request, [`Call::with_token`] is cheaper.
-    pub fn with_token(&self, token: &AccessToken) -> Self {
-        Self { servers: Arc::new(self.servers.with_token(token)), ..self.clone() }
+    /// request, [`Call::with_access_token`] is cheaper.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_access_token(&self, token: &AccessToken) -> Self {
+        Self { servers: Arc::new(self.servers.with_access_token(token)), ..self.clone() }
     }
 
     /// Sets how long a call may take, with all its attempts.
-    pub fn within(&self, timeout: Duration) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { options: CallOptions { timeout, ..self.options.clone() }, ..self.clone() }
     }
 
     /// Sets the consistency of queries.
-    pub fn reading(&self, consistency: Consistency) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
         Self { options: CallOptions { consistency: Some(consistency), ..self.options.clone() }, ..self.clone() }
     }
 
     /// Lets only servers answer queries that have applied this revision. So a client sees its own
     /// writes, whichever server answers.
-    pub fn reading_from(&self, revision: Revision) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_min_revision(&self, revision: Revision) -> Self {
         Self { options: CallOptions { min_revision: Some(revision), ..self.options.clone() }, ..self.clone() }
     }
 
     /// `ap`: includes hidden entries, whose lease is kept at a node that is out of reach.
-    pub fn including_hidden(&self) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_hidden(&self) -> Self {
         Self { options: CallOptions { include_hidden: true, ..self.options.clone() }, ..self.clone() }
     }
 
     /// `ap`: lets commands wait until this many nodes have them.
-    pub fn writing_to(&self, nodes: usize) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_acks(&self, nodes: usize) -> Self {
         Self { options: CallOptions { acks: Some(nodes), ..self.options.clone() }, ..self.clone() }
     }
 
     /// Lets a call ask each server at most once, instead of trying until the deadline.
-    pub fn asking_once(&self) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn without_retries(&self) -> Self {
         Self { once: true, ..self.clone() }
     }
 
     /// Sets all options of calls.
-    pub fn with(&self, options: CallOptions) -> Self {
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_options(&self, options: CallOptions) -> Self {
         Self { options, ..self.clone() }
     }
 
@@ -296,6 +320,31 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn debug_output_contains_no_secret() {
+        let secret = "s3cret";
+        let builder = Client::builder().endpoints(["http://a:1"]).credential(secret);
+        let token = AccessToken::new(secret).unwrap();
+        let values: [&dyn fmt::Debug; _] = [
+            &builder.clone().tls_identity("", secret),
+            &builder.build().unwrap(),
+            &TlsIdentity { certificate: b"", key: secret.as_bytes() },
+            &Access::default().credential(secret).unwrap(),
+            &Call::cluster().with_access_token(&token),
+            &token,
+        ];
+        let text = format!("{values:?}");
+        assert!(!text.contains(secret) && !text.contains(&format!("{:?}", secret.as_bytes())), "{text}");
+    }
+
+    #[tokio::test]
+    async fn the_source_of_a_failed_connection_is_an_io_error() {
+        let client = Client::builder().endpoints(["http://127.0.0.1:1"]).build().unwrap();
+        let error = client.without_retries().whereis("a").await.unwrap_err();
+        let source = std::error::Error::source(&error).unwrap().downcast_ref::<std::io::Error>();
+        assert_eq!(source.unwrap().kind(), std::io::ErrorKind::ConnectionRefused);
+    }
 
     #[test]
     fn settings_that_do_not_fit_together_are_refused() {

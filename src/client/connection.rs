@@ -1,7 +1,6 @@
 //! One HTTP/1.1 connection. The call that uses a connection also drives it, without a task of its
 //! own, so that the call knows at once whether anything was sent.
 
-use std::fmt::Display;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
@@ -19,7 +18,7 @@ use tokio_rustls::{TlsConnector, rustls};
 
 use super::access::Endpoint;
 use super::addresses::connect_to_any;
-use super::error::Cause;
+use super::error::{Cause, IoError};
 use super::world::ByteStream;
 
 /// How long a connection may be idle. The server closes its side after 30 s, and a request that
@@ -51,24 +50,24 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects to a server.
     pub async fn open(to: &Endpoint) -> Result<Self, Cause> {
-        let unreachable = |error: &dyn Display| Cause::Unreachable(error.to_string());
+        let unreachable = |error: io::Error| Cause::Unreachable(error.into());
         let stream = match to.address {
             Some(address) => to.world.connect(address).await,
             None => connect_to_any(&*to.world, &to.host.addresses().await.map_err(Cause::Unreachable)?).await,
         };
-        let stream = stream.map_err(|error| unreachable(&error))?;
+        let stream = stream.map_err(unreachable)?;
         let stream: Pin<Box<dyn ByteStream>> = match &to.tls {
             None => stream,
             Some(tls) => {
                 let secured = TlsConnector::from(tls.config.clone()).connect(tls.name.clone(), stream).await;
                 Box::pin(secured.map_err(|error| match is_not_tls(&error) {
-                    true => unreachable(&"the server does not speak TLS: use http://"),
-                    false => unreachable(&error),
+                    true => unreachable(io::Error::other("the server does not speak TLS: use http://")),
+                    false => unreachable(error),
                 })?)
             }
         };
         let handshake = http1::Builder::new().max_buf_size(BUFFER_LEN_MAX).handshake(TokioIo::new(stream));
-        let (sender, driver) = handshake.await.map_err(|error| unreachable(&error))?;
+        let (sender, driver) = handshake.await.map_err(|error| unreachable(io::Error::other(error)))?;
         Ok(Self { sender, driver, last_used: Instant::now() })
     }
 
@@ -186,7 +185,7 @@ async fn drive<T, E>(
     poll_fn(|cx| {
         *closed = *closed || Pin::new(&mut *driver).poll(cx).is_ready();
         match future.as_mut().poll(cx) {
-            Poll::Pending if *closed => Poll::Ready(Err(error(Cause::Lost("it was closed".to_owned())))),
+            Poll::Pending if *closed => Poll::Ready(Err(error(Cause::Lost(IoError::other("it was closed"))))),
             other => other,
         }
     })
@@ -196,7 +195,7 @@ async fn drive<T, E>(
 async fn read_whole(response: hyper::Response<Incoming>) -> Result<Response, Cause> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, RESPONSE_LEN_MAX).collect().await;
-    let body = body.map_err(|error| Cause::Lost(format!("in the middle of the answer: {error}")))?;
+    let body = body.map_err(|error| Cause::Lost(IoError::other(format!("in the middle of the answer: {error}"))))?;
     Ok(Response { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() })
 }
 
@@ -210,7 +209,10 @@ fn cause(error: &hyper::Error) -> Cause {
     match error.source() {
         // A proxy that expects TLS may answer plain HTTP with an alert, which is not HTTP.
         _ if error.is_parse() => Cause::Garbled("it is not HTTP: if the server speaks TLS, use https://".to_owned()),
-        Some(source) => Cause::Lost(format!("{error}: {source}")),
-        None => Cause::Lost(error.to_string()),
+        Some(source) => {
+            let kind = source.downcast_ref().map_or(io::ErrorKind::Other, io::Error::kind);
+            Cause::Lost(io::Error::new(kind, format!("{error}: {source}")).into())
+        }
+        None => Cause::Lost(IoError::other(error.to_string())),
     }
 }

@@ -44,6 +44,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// # async fn work(_: quorate_client::Token) {}
 /// ```
 #[derive(Clone, Debug)]
+#[must_use = "a candidate does nothing before `campaign` or `try_now`"]
 pub struct Election {
     client: Client,
     name: Name,
@@ -58,14 +59,16 @@ pub struct Election {
 /// In `ap` the name is lost only when somebody else has it or has ended it. While no server
 /// answers it counts as held, and it is registered again if the registry has forgotten it.
 #[derive(Debug)]
-pub struct HeldName {
+#[must_use = "a dropped entry is no longer kept alive"]
+pub struct HeldEntry {
     lease: Lease,
     bound: BoundEntry,
 }
 
 /// Why a held name can no longer be relied on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HeldNameLoss {
+#[non_exhaustive]
+pub enum HeldEntryLoss {
     #[error("{0}")]
     Lease(LeaseLoss),
     /// The name has ended, or somebody else has it.
@@ -105,10 +108,10 @@ impl Election {
     }
 
     /// Tries to get the name without waiting. Fails with [`Refusal::NameTaken`] if somebody has it.
-    pub async fn try_now(&self) -> Result<HeldName, Error> {
+    pub async fn try_now(&self) -> Result<HeldEntry, Error> {
         let lease = self.lease().await?;
         match self.register(&lease).await {
-            Ok(bound) => Ok(HeldName { lease, bound }),
+            Ok(bound) => Ok(HeldEntry { lease, bound }),
             Err(error) => {
                 // The name may have been granted all the same. If this fails too, it ends with the
                 // lease.
@@ -120,19 +123,19 @@ impl Election {
 
     /// Waits until this candidate has the name, also while no server can be reached. Fails only if
     /// waiting cannot help.
-    pub async fn campaign(&self) -> Result<HeldName, Error> {
+    pub async fn campaign(&self) -> Result<HeldEntry, Error> {
         self.campaign_reporting(|_| {}).await
     }
 
     /// Campaigns, and calls `on_wait` with the reason before each wait: the name is taken, or no
     /// server can grant it.
-    pub async fn campaign_reporting(&self, mut on_wait: impl FnMut(&Error)) -> Result<HeldName, Error> {
+    pub async fn campaign_reporting(&self, mut on_wait: impl FnMut(&Error)) -> Result<HeldEntry, Error> {
         loop {
             match self.lease().await {
                 // Without a grant the lease was lost, and the next one is a new candidate.
                 Ok(lease) => {
                     if let Some(bound) = self.campaign_with(&lease, &mut on_wait).await? {
-                        return Ok(HeldName { lease, bound });
+                        return Ok(HeldEntry { lease, bound });
                     }
                 }
                 Err(error) => pause_after(&self.client, error, &mut on_wait).await?,
@@ -230,7 +233,7 @@ async fn pause_after(client: &Client, error: Error, on_wait: &mut impl FnMut(&Er
     }
 }
 
-impl HeldName {
+impl HeldEntry {
     /// Returns the fencing token. A resource that is guarded by the name refuses older tokens. In
     /// `ap` a name that is registered again has a new token.
     pub fn token(&self) -> Token {
@@ -260,14 +263,14 @@ impl HeldName {
     }
 
     /// Waits until the name is lost, or may be. The owner must then stop at once.
-    pub async fn lost(&self) -> HeldNameLoss {
+    pub async fn lost(&self) -> HeldEntryLoss {
         let mut state = self.bound.state.clone();
         loop {
             if let EntryStatus::Lost(loss) = &state.borrow_and_update().status {
-                return HeldNameLoss::Taken(loss.clone());
+                return HeldEntryLoss::Taken(loss.clone());
             }
             tokio::select! {
-                loss = self.lease.lost() => return HeldNameLoss::Lease(loss),
+                loss = self.lease.lost() => return HeldEntryLoss::Lease(loss),
                 Ok(()) = state.changed() => {}
             }
         }

@@ -66,7 +66,7 @@ async fn end_entry_at(
         Holder::Member(group, member) => Query::Membership { group, member, token: None },
     };
     // A hidden grant would be shown again after a heal.
-    let options = CallOptions { include_hidden: true, ..CallOptions::within(client.options().timeout) };
+    let options = CallOptions { include_hidden: true, ..CallOptions::with_timeout(client.options().timeout) };
     let Answer::Entry(entry) = search::ask_one(client.servers(), at, &query, &options).await?.value else {
         return None;
     };

@@ -20,6 +20,7 @@ pub(super) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
 
 /// A name or membership that the caller has got.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct GrantedEntry {
     pub entry: Entry,
     /// True if this call made the grant. Otherwise the caller had it already.
@@ -34,6 +35,7 @@ pub struct GrantedEntry {
 
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ListPage<T> {
     pub items: Vec<T>,
     /// The `after` of the next page, or none at the end.

@@ -1,30 +1,96 @@
 //! The errors of a call: at several servers ([`Error`]), and at one ([`Cause`],
 //! [`CommandError`]).
 
-use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::{fmt, io};
 
 use quorate_api::{Code, FailureReason, IdentError, Refusal, refusal_code};
 
 /// Why a call failed. Each variant says what is known about the registry (protocol C3).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+///
+/// The message names every server that was tried. If the most important cause is a failed
+/// connection, the [source](std::error::Error::source) is its [`io::Error`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error {
     /// The registry refused the call in its present state. An earlier attempt of the same call may
     /// have been applied, and undone by somebody since.
-    #[error("refused: {}", refusal_code(.0).row().title)]
     Refused(Box<Refusal>),
     /// The call was not applied, and will not be.
-    #[error("not applied: {0}")]
     NotApplied(Causes),
     /// The call may have been applied, or may still be applied until its deadline.
-    #[error("unknown, perhaps applied: {0}")]
     Unknown(Causes),
     /// No server answered a query.
-    #[error("no answer: {0}")]
     Unanswered(Causes),
     /// An argument is not a valid name, owner, id or message. Nothing was sent.
-    #[error("{0}")]
-    Invalid(#[from] IdentError),
+    Invalid(IdentError),
 }
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::Refused(refusal) => write!(f, "refused: {}", refusal_code(refusal).row().title),
+            Error::NotApplied(causes) => write!(f, "not applied: {causes}"),
+            Error::Unknown(causes) => write!(f, "unknown, perhaps applied: {causes}"),
+            Error::Unanswered(causes) => write!(f, "no answer: {causes}"),
+            Error::Invalid(why) => why.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.cause()?.source()
+    }
+}
+
+impl From<IdentError> for Error {
+    fn from(why: IdentError) -> Self {
+        Error::Invalid(why)
+    }
+}
+
+pub(super) type BoxedError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A shared [`io::Error`], which can be cloned. Two of them are equal if their kinds and messages
+/// are equal.
+#[derive(Clone, Debug)]
+pub struct IoError(Arc<io::Error>);
+
+impl IoError {
+    pub(super) fn other(why: impl Into<BoxedError>) -> Self {
+        io::Error::other(why).into()
+    }
+}
+
+impl From<io::Error> for IoError {
+    fn from(error: io::Error) -> Self {
+        Self(Arc::new(error))
+    }
+}
+
+impl Deref for IoError {
+    type Target = io::Error;
+
+    fn deref(&self) -> &io::Error {
+        &self.0
+    }
+}
+
+impl fmt::Display for IoError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl PartialEq for IoError {
+    fn eq(&self, other: &Self) -> bool {
+        self.kind() == other.kind() && self.to_string() == other.to_string()
+    }
+}
+
+impl Eq for IoError {}
 
 /// The servers that were asked, and why each of them failed. The most important cause comes first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +169,7 @@ pub enum CommandError {
 
 /// Why a server gave no outcome or answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Cause {
     /// The server failed, and says why.
     #[error("{}", describe(.0))]
@@ -112,10 +179,10 @@ pub enum Cause {
     Rejected { code: Code, detail: String },
     /// There was no connection. Nothing was sent.
     #[error("no connection: {0}")]
-    Unreachable(String),
+    Unreachable(#[source] IoError),
     /// The connection broke after something was sent.
     #[error("connection lost: {0}")]
-    Lost(String),
+    Lost(#[source] IoError),
     #[error("timed out")]
     TimedOut,
     /// The answer does not follow the API: it may come from another program.

@@ -9,8 +9,9 @@ use super::error::Error;
 use super::validity::LeaseLoss;
 
 /// Something that a client has found or done by itself. None of them needs an action by the
-/// program. See [`Builder::on_event`](crate::Builder::on_event).
+/// program. See [`ClientBuilder::on_event`](crate::ClientBuilder::on_event).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ClientEvent {
     /// Calls go to another server from now on.
     Moved { from: String, to: String, reason: MoveReason },
@@ -34,6 +35,7 @@ pub enum ClientEvent {
 
 /// Why a client has left a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum MoveReason {
     /// The server did not answer, or could not.
     Failed,

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::access::AccessToken;
 use super::call::Resend;
 use super::caller::Caller;
-use super::error::{Cause, Causes, CommandError, Error};
+use super::error::{Cause, Causes, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::world::ClientWorld;
 
@@ -71,8 +71,8 @@ impl Servers {
     }
 
     /// Returns the same servers for another access token, beginning with the one that is in use.
-    pub fn with_token(&self, token: &AccessToken) -> Self {
-        let callers = self.endpoints().map(|caller| caller.with_token(token)).collect();
+    pub fn with_access_token(&self, token: &AccessToken) -> Self {
+        let callers = self.endpoints().map(|caller| caller.with_access_token(token)).collect();
         Self { last_good: Mutex::new(self.last_good()), ..Self::new(callers, self.events.clone()) }
     }
 
@@ -104,7 +104,7 @@ impl Servers {
     pub async fn caller(&self, at: Position, deadline: Instant) -> Result<Arc<Caller>, Cause> {
         let NamedServers { named, by_address } = &self.endpoints[at.endpoint];
         let found = timeout_at(deadline, named.host().addresses()).await;
-        let found = found.unwrap_or_else(|_| Err("the lookup of the name timed out".to_owned()));
+        let found = found.unwrap_or_else(|_| Err(IoError::other("the lookup of the name timed out")));
         let addresses = found.map_err(Cause::Unreachable)?;
         let address = addresses[at.address % addresses.len()];
         let mut callers = by_address.lock().unwrap_or_else(PoisonError::into_inner);
@@ -391,7 +391,7 @@ mod tests {
     }
 
     fn unknown<T>() -> Result<T, CommandError> {
-        Err(CommandError::Unknown(Cause::Lost("gone".to_owned())))
+        Err(CommandError::Unknown(Cause::Lost(IoError::other("gone"))))
     }
 
     fn rejected<T>(code: Code) -> Result<T, CommandError> {
@@ -427,7 +427,7 @@ mod tests {
             }
         };
         let Err(Error::Unknown(causes)) = result else { panic!("{result:?}") };
-        assert_eq!(causes.first(), &Cause::Lost("gone".to_owned()), "the reason why the result is unknown");
+        assert_eq!(causes.first(), &Cause::Lost(IoError::other("gone")), "the reason why the result is unknown");
     }
 
     #[tokio::test]
@@ -448,7 +448,7 @@ mod tests {
     async fn each_server_has_its_own_cause_and_the_most_important_comes_first() {
         let servers = servers(3);
         let mut attempts = servers.attempts(LONG, Resend::Always, true);
-        let refused = || Cause::Unreachable("refused".to_owned());
+        let refused = || Cause::Unreachable(IoError::other("refused"));
         let causes = [refused(), Cause::Server(FailureReason::NoQuorum), refused()];
         let mut result = None;
         for cause in causes {

@@ -36,8 +36,9 @@ pub struct Group {
 ///
 /// In both modes the member joins again by itself whenever it has vanished from the group, with a
 /// new lease if need be. If another process joins later as the same member, that one has the
-/// membership until it leaves. [`Builder::on_event`](crate::Builder::on_event) reports all this.
+/// membership until it leaves. [`ClientBuilder::on_event`](crate::ClientBuilder::on_event) reports all this.
 #[derive(Debug)]
+#[must_use = "a dropped membership is no longer kept alive"]
 pub struct HeldMembership {
     lease: Lease,
     entry: Entry,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Action, EndTime, Entry, Holder, LeaseId, Mode};
+use quorate_api::{Action, EndTime, Entry, Group, Holder, LeaseId, Member, Meta, Mode, Name, Owner};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::bindings::{EntryState, EntryStatus, NameLoss, Recovery};
 use super::client::Client;
 use super::ending;
-use super::entries::{GrantedEntry, JoinRequest, RegisterRequest};
+use super::entries::{GrantedEntry, IntoIdent, RegisterRequest};
 use super::error::Error;
 use super::renewer::{LeaseRenewer, lacks_lease};
 use super::validity::LeaseLoss;
@@ -66,6 +66,7 @@ impl Client {
 /// [lost](Lease::next_loss). A member joins again, unless another process has joined later under
 /// its id and is still there. So end an entry with [`Lease::release`], not with [`Client::leave`].
 #[derive(Debug)]
+#[must_use = "a dropped lease is no longer kept alive"]
 pub struct Lease {
     renewer: Arc<LeaseRenewer>,
     task: JoinHandle<()>,
@@ -128,13 +129,32 @@ impl Lease {
     }
 
     /// Registers a name until this lease ends, or the name is [lost](Lease::next_loss).
-    pub async fn register(&self, register: RegisterRequest<'_>) -> Result<GrantedEntry, Error> {
-        Ok(self.bind(register.action()?).await?.granted)
+    ///
+    /// All tasks that register one name with the same lease and owner succeed. To exclude other
+    /// tasks of this process, use an [`Election`](crate::Election).
+    pub async fn register(
+        &self,
+        name: impl IntoIdent<Name>,
+        owner: impl IntoIdent<Owner>,
+        meta: impl IntoIdent<Meta>,
+    ) -> Result<GrantedEntry, Error> {
+        self.register_with(self.renewer.client.register(name, owner).meta(meta)).await
     }
 
-    /// Stays in a group until this lease ends.
-    pub async fn join(&self, join: JoinRequest<'_>) -> Result<GrantedEntry, Error> {
-        Ok(self.bind(join.action()?).await?.granted)
+    /// Registers a name like [`Lease::register`], with a request that may have a condition.
+    pub async fn register_with(&self, request: RegisterRequest<'_>) -> Result<GrantedEntry, Error> {
+        Ok(self.bind(request.action()?).await?.granted)
+    }
+
+    /// Stays in a group until this lease ends. Joining again changes the member's meta.
+    pub async fn join(
+        &self,
+        group: impl IntoIdent<Group>,
+        member: impl IntoIdent<Member>,
+        meta: impl IntoIdent<Meta>,
+    ) -> Result<GrantedEntry, Error> {
+        let action = self.renewer.client.join(group, member).meta(meta).action()?;
+        Ok(self.bind(action).await?.granted)
     }
 
     /// Ends an entry that was registered or joined through this lease. In `ap` it is ended at all
@@ -204,7 +224,7 @@ impl Lease {
         let mut ids = renewer.id.subscribe();
         loop {
             let lease = ids.borrow_and_update().clone();
-            let client = renewer.client.within(deadline.saturating_duration_since(Instant::now()));
+            let client = renewer.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
             match renewer.send(&client, &action, &lease).await {
                 Ok(granted) => {
                     let state = renewer.bindings().bind(&granted.entry, action, &lease);

@@ -15,6 +15,7 @@ use super::failover::Position;
 
 /// A lease that was created by [`Client::create_lease`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CreatedLease {
     pub lease: LeaseId,
     pub ttl: Duration,

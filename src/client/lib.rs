@@ -29,7 +29,7 @@
 //! Every call ends by its deadline. An [`Error`] says whether the call was refused, was certainly
 //! not applied, or may have been applied. The client needs a tokio runtime.
 
-#![warn(unnameable_types)]
+#![warn(missing_debug_implementations, unnameable_types, clippy::return_self_not_must_use)]
 
 // What users call.
 mod backup;
@@ -68,19 +68,24 @@ mod request;
 mod response;
 mod world;
 
-/// All types of the API. Those that most programs need are also exported here.
-pub use quorate_api as api;
-pub use quorate_api::{Change, Consistency, Entry, Filter, Holder, Mode, Page, Position, Refusal, Revision, Token};
+// The types that the methods of this crate take and return. The bodies of administrative calls are
+// in `quorate-api`.
+pub use quorate_api::{
+    Action, Answer, Change, ChangeSet, Code, Condition, ConflictRecord, Consistency, EndReason, EndTime, Entry,
+    FailureReason, Filter, Group as GroupName, GroupCount, HiddenOwner, Holder, IdentError, InboxMessage,
+    KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Member, Meta, Mode, Name, Outcome, Owner, Page, Position,
+    Provenance, Query, Recipient, RecordId, Refusal, Reply, Revision, Token, UnixMillis,
+};
 
 pub use crate::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
 pub use crate::backup::Download;
 pub use crate::bindings::NameLoss;
 pub use crate::call::Call;
 pub use crate::caller::Caller;
-pub use crate::client::{BuildError, Builder, Client};
-pub use crate::election::{Election, HeldName, HeldNameLoss};
+pub use crate::client::{BuildError, Client, ClientBuilder};
+pub use crate::election::{Election, HeldEntry, HeldEntryLoss};
 pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};
-pub use crate::error::{CallError, Cause, Causes, CommandError, Error};
+pub use crate::error::{CallError, Cause, Causes, CommandError, Error, IoError};
 pub use crate::event::{ClientEvent, MoveReason};
 pub use crate::group::{Group, HeldMembership};
 pub use crate::lease::Lease;

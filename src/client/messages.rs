@@ -79,6 +79,7 @@ fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentEr
 
 /// An update from an [`Inbox`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum InboxUpdate {
     Message(InboxMessage),
     /// Messages may be missing here. `lost` is their number if this reader was too slow, and none
@@ -114,6 +115,7 @@ pub enum InboxUpdate {
 /// # }
 /// ```
 #[derive(Debug)]
+#[must_use = "nothing is sent before `next`"]
 pub struct Inbox {
     stream: FailoverStream,
     owner: Owner,

@@ -40,7 +40,7 @@ impl Default for CallOptions {
 
 impl CallOptions {
     /// Returns the default options with another timeout.
-    pub fn within(timeout: Duration) -> Self {
+    pub fn with_timeout(timeout: Duration) -> Self {
         Self { timeout, ..Self::default() }
     }
 }

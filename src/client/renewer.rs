@@ -123,7 +123,7 @@ impl LeaseRenewer {
         {
             client.servers().move_on(unsure, better, MoveReason::Unsure);
             // The other lease binds nothing, and ends by itself.
-            new = NewLease::create(&client.within(left()), ttl).await?;
+            new = NewLease::create(&client.with_timeout(left()), ttl).await?;
         }
         Ok(Self::of(client, new, recovery))
     }
@@ -197,7 +197,8 @@ impl LeaseRenewer {
             Some(Refusal::NameTaken { current })
                 if current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) =>
             {
-                let client = client.within(client.options().timeout.saturating_sub(client.world().now().since(begun)));
+                let client =
+                    client.with_timeout(client.options().timeout.saturating_sub(client.world().now().since(begun)));
                 client.execute(&action.with_condition(Condition::Token(current.token))).await.and_then(granted)
             }
             _ => result,
@@ -302,7 +303,7 @@ impl LeaseRenewer {
     /// Sends a keep-alive that asks about these tokens, and acts on the answer.
     async fn ask(&self, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
         let (id, seen) = (self.id(), self.bindings().seen());
-        let client = self.client.within(self.client.options().timeout.min(self.remaining()));
+        let client = self.client.with_timeout(self.client.options().timeout.min(self.remaining()));
         let (reply, server) = client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
         let standing = Standing::of(&reply.provenance);
         if standing > Standing::NoMajority {
@@ -408,7 +409,8 @@ impl LeaseRenewer {
     async fn move_on(&self, from: Position, reason: impl Fn(&Reply<Answer>) -> Option<MoveReason>) -> bool {
         // Not a keep-alive, which would start a timer at every server.
         let query = Query::Lease { lease: self.id(), page: Page { limit: 1, ..Page::default() } };
-        let (servers, options) = (self.client.servers(), CallOptions::within(SEARCH_TIMEOUT.min(self.remaining())));
+        let (servers, options) =
+            (self.client.servers(), CallOptions::with_timeout(SEARCH_TIMEOUT.min(self.remaining())));
         let found = search::ask_others(servers, from, &query, &options, |reply| reason(reply).is_some()).await;
         let Some((reason, to)) = found.and_then(|(reply, to)| Some((reason(&reply)?, to))) else { return false };
         servers.move_on(from, to, reason);

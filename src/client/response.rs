@@ -106,37 +106,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
         Code::NotLeader => FailureReason::NotLeader { leader: problem.leader },
         Code::Timeout => FailureReason::Timeout,
         Code::Internal => FailureReason::Internal(problem.detail.unwrap_or_default()),
-        Code::Malformed
-        | Code::Unauthorized
-        | Code::Forbidden
-        | Code::ForeignOrigin
-        | Code::UnknownHost
-        | Code::WrongCluster
-        | Code::NoSuchRoute
-        | Code::MethodNotAllowed
-        | Code::BodyLate
-        | Code::TooLarge
-        | Code::WrongShape
-        | Code::NameTaken
-        | Code::NotFound
-        | Code::TokenStale
-        | Code::RevisionStale
-        | Code::NameExists
-        | Code::LeaseUnknown
-        | Code::LeaseExpired
-        | Code::LeaseTaken
-        | Code::LeaseForeign
-        | Code::NodeUnknown
-        | Code::NodeRemoved
-        | Code::NodeUnfit
-        | Code::NodeBehind
-        | Code::QuorumAtRisk
-        | Code::CannotLead
-        | Code::ChangeUnderWay
-        | Code::Unsure
-        | Code::RevisionCompacted => {
-            return Cause::Rejected { code: problem.code, detail: problem.detail.unwrap_or_default() };
-        }
+        code => return Cause::Rejected { code, detail: problem.detail.unwrap_or_default() },
     };
     Cause::Server(reason)
 }

@@ -86,5 +86,5 @@ pub(super) async fn find_better(
     timeout: Duration,
 ) -> Option<Position> {
     let is_better = |reply: &Reply<Answer>| Standing::of(&reply.provenance) > than;
-    ask_others(servers, except, &probe(), &CallOptions::within(timeout), is_better).await.map(|(_, at)| at)
+    ask_others(servers, except, &probe(), &CallOptions::with_timeout(timeout), is_better).await.map(|(_, at)| at)
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::caller::Caller;
 use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
-use super::error::{Cause, Causes};
+use super::error::{Cause, Causes, IoError};
 use super::event::MoveReason;
 use super::failover::{Backoff, Position, SEARCH_PAUSE};
 use super::options::CallOptions;
@@ -75,7 +75,7 @@ impl EventStream {
             }
             match piece {
                 Some(bytes) => self.decoder.push(&bytes),
-                None => return Err(Cause::Lost("the server ended the stream".to_owned())),
+                None => return Err(Cause::Lost(IoError::other("the server ended the stream"))),
             }
         }
     }
@@ -202,13 +202,13 @@ impl FailoverStream {
     /// Returns the next event. After an error, call [`FailoverStream::change_server`]. May be
     /// cancelled without loss.
     pub async fn next(&mut self) -> Result<SentEvent, Cause> {
-        let Some(stream) = &mut self.stream else { return Err(Cause::Lost("there is no stream".to_owned())) };
+        let Some(stream) = &mut self.stream else { return Err(Cause::Lost(IoError::other("there is no stream"))) };
         tokio::select! {
             event = stream.next() => event,
             Some(Ok(sure)) = self.search.join_next() => {
                 self.found = Some(sure);
                 self.next_search = Instant::now() + SEARCH_PAUSE;
-                Err(Cause::Lost("the server is unsure, and another one is sure".to_owned()))
+                Err(Cause::Lost(IoError::other("the server is unsure, and another one is sure")))
             }
         }
     }
@@ -220,7 +220,8 @@ impl FailoverStream {
         let (client, here, mut next) = (self.client.clone(), self.server, self.next_search);
         self.stop_search();
         self.search.spawn(async move {
-            let (servers, probe, options) = (client.servers(), search::probe(), CallOptions::within(SEARCH_TIMEOUT));
+            let (servers, probe, options) =
+                (client.servers(), search::probe(), CallOptions::with_timeout(SEARCH_TIMEOUT));
             loop {
                 sleep_until(next).await;
                 let reply = search::ask_one(servers, here, &probe, &options).await;

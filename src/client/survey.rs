@@ -17,6 +17,7 @@ use super::response;
 
 /// The report of one server to [`Client::survey`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ServerReport {
     /// The URL of the endpoint.
     pub endpoint: String,

@@ -49,6 +49,7 @@ impl BootInstant {
         self.0
     }
 
+    #[must_use]
     pub fn plus(self, time: Duration) -> Self {
         Self(self.0.saturating_add(time))
     }
@@ -56,6 +57,7 @@ impl BootInstant {
 
 /// Why a lease can no longer be relied on. Somebody else may get the entries that it had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LeaseLoss {
     /// No keep-alive succeeded in time, and the lease may end at any moment.
     #[error("the lease could not be kept alive in time")]

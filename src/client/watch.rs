@@ -17,6 +17,7 @@ use super::view::WatchView;
 
 /// An update from a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WatchUpdate {
     /// A page of the initial state, if it was asked for.
     State(Vec<Entry>),
@@ -44,6 +45,7 @@ pub enum WatchUpdate {
 
 /// Why a watch has ended for good.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchError {
     /// The history does not go back to the position that was asked for, or is another cluster's.
     #[error("the history no longer reaches back to {after}")]
@@ -60,6 +62,7 @@ pub enum WatchError {
 /// `ap` only the process at which the watch began has it. Otherwise the watch returns
 /// [`WatchUpdate::Resync`] or, [with the state](Watch::with_state), the differences.
 #[derive(Debug)]
+#[must_use = "nothing is sent before `next`"]
 pub struct Watch {
     stream: FailoverStream,
     filter: Filter,

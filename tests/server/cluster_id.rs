@@ -96,7 +96,7 @@ async fn a_client_with_a_cluster_id_fails_over_from_a_server_of_another_cluster(
 
     // The outage is the main cause, so that candidates keep waiting for their own cluster.
     own.kill(0);
-    let error = client(Mode::Cp).asking_once().call(Call::cluster()).await.unwrap_err();
+    let error = client(Mode::Cp).without_retries().call(Call::cluster()).await.unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::Unreachable(_))), "{error}");
     assert!(error.to_string().contains("wrong_cluster"), "{error}");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use quorate_api::{Mode, Token};
-use quorate_client::{Client, Election, HeldName};
+use quorate_client::{Client, Election, HeldEntry};
 use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -23,7 +23,7 @@ const DRIFT_PPM_MAX: i64 = 40_000;
 /// unsure seconds of the servers, and the ten that candidates leave to a former holder.
 const ONE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 
-type Holdings = Arc<Mutex<BTreeMap<usize, Arc<HeldName>>>>;
+type Holdings = Arc<Mutex<BTreeMap<usize, Arc<HeldEntry>>>>;
 
 /// The candidates for one name.
 pub struct Candidates {
@@ -45,7 +45,7 @@ impl Candidates {
             urls.rotate_left(number % cluster.nodes.len());
             let program = machine.clone();
             machine.start(move |process| {
-                hold(client_of(&urls, &process).in_mode(mode), number, holdings, program, random)
+                hold(client_of(&urls, &process).with_mode(mode), number, holdings, program, random)
             });
             faults.spawn(disturb(cluster.clone(), machine.clone(), simulation.fork()));
             machines.push(machine);

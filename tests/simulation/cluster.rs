@@ -94,7 +94,10 @@ impl Node {
     }
 
     pub async fn is_ready(&self, mode: Option<Mode>) -> bool {
-        self.caller.call(Call::ready(mode), &CallOptions::within(CALL_TIMEOUT)).await.is_ok_and(|answer| answer.ready)
+        self.caller
+            .call(Call::ready(mode), &CallOptions::with_timeout(CALL_TIMEOUT))
+            .await
+            .is_ok_and(|answer| answer.ready)
     }
 
     /// Waits until the node serves this mode, or both. Fails if its process ends.
@@ -149,7 +152,7 @@ impl Cluster {
         self.nodes.keys().for_each(|id| self.start(*id));
         for (id, node) in &self.nodes {
             node.wait_until_ready(None).await.with_context(|| format!("node {id} does not serve"))?;
-            let status = || async { node.caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await };
+            let status = || async { node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await };
             while !status().await.is_ok_and(|status| status.nodes.iter().all(|node| node.sure == Some(true))) {
                 sleep(20 * POLL_PERIOD).await;
             }

@@ -98,7 +98,7 @@ async fn serves_within(bound: Duration, cluster: &Cluster, id: NodeId, lease: &L
 /// Creates a lease, and tries again after each failure.
 async fn write(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
     let action = Action::CreateLease { lease: Some(lease.clone()), ttl_ms: TTL_MS, credential: None };
-    let options = CallOptions::within(LONG_TIMEOUT);
+    let options = CallOptions::with_timeout(LONG_TIMEOUT);
     while cluster.nodes[&id].caller.call(Call::execute(Mode::Cp, &action), &options).await.is_err() {
         sleep(POLL_PERIOD).await;
     }
@@ -106,7 +106,7 @@ async fn write(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
 
 /// Keeps a lease alive, and tries again after each failure.
 async fn keep_alive(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
-    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::within(LONG_TIMEOUT));
+    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::with_timeout(LONG_TIMEOUT));
     while !matches!(caller.call(Call::keep_alive(Mode::Cp, lease, &[], &[]), &options).await, Ok(Ok(_))) {
         sleep(POLL_PERIOD).await;
     }

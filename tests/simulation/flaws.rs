@@ -247,7 +247,7 @@ impl<'a> Claimant<'a> {
 
     /// Asks for the name once.
     async fn claim(&mut self) -> anyhow::Result<()> {
-        let (caller, options) = (&self.cluster.nodes[&self.node].caller, CallOptions::within(CALL_TIMEOUT));
+        let (caller, options) = (&self.cluster.nodes[&self.node].caller, CallOptions::with_timeout(CALL_TIMEOUT));
         let (lease, name, owner) = (Some(self.lease.clone()), "the-job".parse()?, self.lease.as_str().parse()?);
         let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
         caller.call(Call::execute(Mode::Ap, &create), &options).await?;
@@ -263,7 +263,8 @@ impl<'a> Claimant<'a> {
     async fn holds(&self) -> anyhow::Result<bool> {
         sleep(KEEP_ALIVE_PERIOD).await;
         let keep_alive = Call::keep_alive(Mode::Ap, &self.lease, self.token.as_slice(), &[]);
-        let reply = self.cluster.nodes[&self.node].caller.call(keep_alive, &CallOptions::within(CALL_TIMEOUT)).await?;
+        let reply =
+            self.cluster.nodes[&self.node].caller.call(keep_alive, &CallOptions::with_timeout(CALL_TIMEOUT)).await?;
         Ok(reply.is_ok_and(|kept| kept.lost.is_empty() && kept.ended.is_empty() && kept.unconfirmed.is_empty()))
     }
 }

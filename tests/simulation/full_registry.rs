@@ -49,7 +49,7 @@ fn meta(len: usize) -> Meta {
 /// Repeats a command until it is decided. Returns none if the registry has no room for it.
 async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome> {
     loop {
-        match caller.call(Call::execute(mode, action), &CallOptions::within(CALL_TIMEOUT)).await {
+        match caller.call(Call::execute(mode, action), &CallOptions::with_timeout(CALL_TIMEOUT)).await {
             Ok(reply) => return Some(reply.value),
             Err(CommandError::NotApplied(Cause::Server(FailureReason::Full))) => return None,
             Err(_) => sleep(POLL_PERIOD).await,

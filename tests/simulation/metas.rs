@@ -27,7 +27,7 @@ pub struct MetaWriter {
 
 impl MetaWriter {
     pub fn start(cluster: &Cluster, test: &Process, mode: Mode) -> Self {
-        let clients: Vec<_> = cluster.urls().chunks(1).map(|url| client_of(url, test).in_mode(mode)).collect();
+        let clients: Vec<_> = cluster.urls().chunks(1).map(|url| client_of(url, test).with_mode(mode)).collect();
         let (clients, mut task, mut random) = (Arc::new(clients), JoinSet::new(), cluster.simulation.fork());
         let writers = clients.clone();
         task.spawn(async move {

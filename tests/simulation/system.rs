@@ -116,7 +116,7 @@ impl Running for SimulatedSystem {
     }
 
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
-        let options = CallOptions::within(deadline - Instant::now());
+        let options = CallOptions::with_timeout(deadline - Instant::now());
         let probes = self.cluster.nodes[&node].caller.call(Call::probe(PROBE_TIMEOUT), &options).await?;
         let answered =
             probes.into_iter().filter_map(|(member, answers)| self.cluster.node_of(member).filter(|_| answers));

@@ -179,13 +179,7 @@ impl Follower {
                 }
                 is_of_state
             }
-            WatchUpdate::Synced
-            | WatchUpdate::Progress { .. }
-            | WatchUpdate::Stalled
-            | WatchUpdate::Unsure
-            | WatchUpdate::Sure
-            | WatchUpdate::Resync
-            | WatchUpdate::Interrupted(_) => false,
+            _ => false,
         }
     }
 
@@ -227,11 +221,6 @@ fn doubt_of(update: &WatchUpdate) -> Option<String> {
             Some("the server cannot reach a majority of the cluster".to_owned())
         }
         WatchUpdate::Interrupted(cause) => Some(format!("no server continues the watch: {cause}")),
-        WatchUpdate::State(_)
-        | WatchUpdate::Synced
-        | WatchUpdate::Change(_)
-        | WatchUpdate::Progress { .. }
-        | WatchUpdate::Sure
-        | WatchUpdate::Resync => None,
+        _ => None,
     }
 }

@@ -94,5 +94,5 @@ pub(super) async fn peers(api: &ConsulApi, request: &ConsulRequest) -> Result<Ht
 async fn cluster(api: &ConsulApi) -> Result<ClusterStatus, ApiError> {
     // No server checks the access token of this caller, so all such callers share one queue.
     let _turn = api.limits.requests.wait(&AccessToken::default()).await?;
-    Ok(Box::pin(api.client.asking_once().within(STATUS_TIMEOUT).call(Call::cluster())).await?)
+    Ok(Box::pin(api.client.without_retries().with_timeout(STATUS_TIMEOUT).call(Call::cluster())).await?)
 }

@@ -152,7 +152,7 @@ impl Registry<'_> {
     pub async fn call<'c, T, E: CallError>(&'c self, call: Call<'c, T, E>) -> Result<T, ApiError> {
         let _turn = self.queue.wait(self.token).await?;
         // Boxed, so that the many requests that only wait do not carry the space for this future.
-        Ok(Box::pin(self.client.call(call.with_token(self.token))).await?)
+        Ok(Box::pin(self.client.call(call.with_access_token(self.token))).await?)
     }
 
     /// Makes a change check. Returns none if the server is too old to have them.
@@ -162,7 +162,7 @@ impl Registry<'_> {
         since: Option<&str>,
     ) -> Result<Option<ChangedBody>, ApiError> {
         let _turn = self.queue.wait(self.token).await?;
-        let call = Call::changed(self.client.mode(), names, since).with_token(self.token);
+        let call = Call::changed(self.client.mode(), names, since).with_access_token(self.token);
         match Box::pin(self.client.call(call)).await {
             Err(error) if matches!(error.cause(), Some(Cause::Rejected { code: Code::NoSuchRoute, .. })) => Ok(None),
             result => Ok(Some(result?)),

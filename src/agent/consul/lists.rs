@@ -48,7 +48,7 @@ pub(super) async fn read_page<'a>(
 ) -> Result<KeyPage<'a>, ApiError> {
     let turn = api.limits.pages.wait_with_prefix(registry.token, prefix).await?;
     let query = Query::Names { page: Page { prefix: prefix.to_owned(), after, limit: PAGE_LIMIT_MAX } };
-    let call = Call::query(registry.client.mode(), &query).with_token(registry.token);
+    let call = Call::query(registry.client.mode(), &query).with_access_token(registry.token);
     let reply = Box::pin(registry.client.call(call)).await?;
 
     let Answer::Entries { entries, next } = reply.value else { return Err(ApiError::unexpected(&reply.value)) };

@@ -61,7 +61,7 @@ pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> 
 
     let mut registry = api.registry(&request.token);
     if is_stale && api.client.mode() == Mode::Cp {
-        registry.client = registry.client.reading(Consistency::Stale);
+        registry.client = registry.client.with_consistency(Consistency::Stale);
     }
     if blocking.is_some() {
         registry.queue = &api.limits.confirmations;

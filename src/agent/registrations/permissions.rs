@@ -47,7 +47,7 @@ impl Requester {
 
     /// Asks the servers for the rights of an access token. Fails only if they reject it.
     pub async fn verify(client: &Client, config: &Config, token: &AccessToken) -> Result<Self, RegistrationError> {
-        match client.asking_once().call(Call::credential().with_token(token)).await {
+        match client.without_retries().call(Call::credential().with_access_token(token)).await {
             Ok(rights) if rights.name.is_none() && config.has_certificate => Err(RegistrationError::Forbidden(
                 "the servers ask for no access token, so every caller would write under the agent's certificate. \
                  Start the servers with --credentials"

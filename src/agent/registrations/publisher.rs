@@ -45,7 +45,7 @@ pub(super) async fn publish(
     wanted: watch::Receiver<Arc<WantedMembers>>,
     leases: watch::Sender<Vec<SavedLease>>,
 ) {
-    let client = client.with_token(&token);
+    let client = client.with_access_token(&token);
     let saved_id = || leases.borrow().iter().find(|saved| saved.token == token).map(|saved| saved.id.clone());
     let save_id = |id: Option<LeaseId>| {
         if saved_id() != id {
@@ -149,7 +149,7 @@ impl MemberPublisher<'_> {
 
         let mut has_succeeded = true;
         for batch in pending.chunks(CONCURRENCY) {
-            let joins = batch.iter().map(|(key, meta)| self.lease.join(self.client.join(&key.0, &key.1).meta(*meta)));
+            let joins = batch.iter().map(|(key, meta)| self.lease.join(&key.0, &key.1, *meta));
             for (&(key, meta), result) in batch.iter().zip(join_all(joins).await) {
                 match result {
                     Ok(granted) => _ = self.joined.insert(key.clone(), (granted, Some(meta.clone()))),

@@ -23,6 +23,7 @@ pub const ID_LEN_MAX: usize = 128;
 
 /// Why a text is not a valid name, id, meta, token or revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum IdentError {
     #[error("{what} is empty")]
     Empty { what: &'static str },
@@ -221,6 +222,22 @@ impl Meta {
 
     pub fn empty() -> Self {
         Self(None)
+    }
+
+    /// Serializes a value, such as a struct or a map.
+    ///
+    /// # Errors
+    /// Fails unless the value becomes a JSON object of at most 16 KiB.
+    pub fn encode(value: &impl Serialize) -> serde_json::Result<Self> {
+        serde_json::to_string(value)?.parse().map_err(serde::ser::Error::custom)
+    }
+
+    /// Deserializes the meta into a type of the caller's.
+    ///
+    /// # Errors
+    /// Fails if the meta has another shape. Any client may have written it.
+    pub fn decode<'a, T: Deserialize<'a>>(&'a self) -> serde_json::Result<T> {
+        serde_json::from_str(self.as_str())
     }
 
     /// Takes a text that was checked before it was committed.

@@ -4,6 +4,7 @@ use crate::model::ident::IdentError;
 
 /// Why bytes are not an answer of this API.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum DecodeError {
     #[error("{0}")]
     Json(#[from] serde_json::Error),

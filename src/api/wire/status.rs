@@ -9,6 +9,7 @@ use crate::model::outcome::{Outcome, Refusal};
 
 /// The `code` of a problem body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum Code {
     // Refusals by the registry.
     NameTaken,

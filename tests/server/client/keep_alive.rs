@@ -145,7 +145,7 @@ async fn lease_with_name(registry: &Arc<Scripted>, server: &Server) -> Lease {
     let lease = lease(registry, &[server]).await;
     let client = Client::builder().endpoints([server.url()]).mode(Mode::Ap).build().unwrap();
     does(registry, Outcome::Granted { entry: entry("a"), hides: None });
-    lease.register(client.register("billing", "a").takeover()).await.unwrap();
+    lease.register_with(client.register("billing", "a").takeover()).await.unwrap();
     lease
 }
 
@@ -179,7 +179,7 @@ async fn a_single_lease_does_not_register_an_unconfirmed_name_again() {
     let lease = client.single_lease(TTL).await.unwrap();
     // Another registration would succeed.
     does(&registry, Outcome::Granted { entry: entry("a"), hides: None });
-    lease.register(client.register("billing", "a")).await.unwrap();
+    lease.register("billing", "a", "{}").await.unwrap();
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Unconfirmed { was: entry("a").holder }));
 }

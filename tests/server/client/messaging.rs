@@ -85,7 +85,7 @@ async fn a_message_arrives_in_every_inbox_and_failures_are_distinguished() {
         assert_eq!((message.to, &*message.text), (Recipient::Group("n".parse().unwrap()), "\"x\""));
     }
     assert_eq!(client.send("nobody", "x").await, Err(Error::Refused(Box::new(Refusal::NotFound))));
-    let cut = client.within(Duration::from_millis(300)).send("cut", "x").await;
+    let cut = client.with_timeout(Duration::from_millis(300)).send("cut", "x").await;
     assert_eq!(cut.unwrap_err().cause(), Some(&Cause::Server(FailureReason::NoQuorum)));
     assert!(matches!(client.send("n", &"x".repeat(65_535)).await, Err(Error::Invalid(_))));
     assert!(matches!(client.send("..", "x").await, Err(Error::Invalid(_))));
@@ -187,7 +187,7 @@ async fn messages_cross_nodes_and_an_inbox_outlives_its_node() {
     let all = client(urls.iter().map(String::as_str));
     let last = client([urls[2].as_str()]);
     for mode in Mode::ALL {
-        let (all, last) = (all.in_mode(mode), last.in_mode(mode));
+        let (all, last) = (all.with_mode(mode), last.with_mode(mode));
         let mut inbox = all.inbox("a").unwrap();
         inbox.opened().await.unwrap();
         all.register("n", "a").send().await.unwrap();

@@ -62,7 +62,7 @@ async fn calls_are_answered_by_the_servers_that_are_left() {
     // The server that answered last is killed, and another one answers the next call.
     for mode in Mode::ALL {
         // In `ap` other nodes must have the name before the first one is killed.
-        let client = client(urls(&nodes), mode).writing_to(3);
+        let client = client(urls(&nodes), mode).with_acks(3);
         client.register("kept", "a").send().await.unwrap();
         nodes.kill(0);
         let found = client.whereis("kept").await.unwrap().unwrap();
@@ -144,7 +144,7 @@ async fn only_servers_with_a_certificate_from_the_roots_are_trusted() {
         build(format!("https://localhost:{port}"), &other_authority),
         build(format!("https://127.0.0.1:{port}"), &authority),
     ] {
-        let refused = untrusted.within(Duration::from_secs(1)).register("y", "a").send().await;
+        let refused = untrusted.with_timeout(Duration::from_secs(1)).register("y", "a").send().await;
         assert!(is_unreachable(&refused.unwrap_err()));
     }
 
@@ -159,6 +159,6 @@ async fn only_servers_with_a_certificate_from_the_roots_are_trusted() {
         .build()
         .unwrap();
     assert_eq!(with_certificate.whereis("x").await.unwrap().unwrap().holder_text(), "a");
-    let without_certificate = build(url, &authority).within(Duration::from_secs(1));
+    let without_certificate = build(url, &authority).with_timeout(Duration::from_secs(1));
     assert!(without_certificate.whereis("x").await.is_err());
 }

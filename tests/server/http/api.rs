@@ -162,20 +162,23 @@ async fn the_plain_calls_work() {
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
     let timeout = Duration::from_secs(2);
-    assert_eq!(caller.call(Call::cluster(), &CallOptions::within(timeout)).await.unwrap().leader, Some(2));
-    let page = caller.call(Call::conflicts(None, 1), &CallOptions::within(timeout)).await.unwrap();
+    assert_eq!(caller.call(Call::cluster(), &CallOptions::with_timeout(timeout)).await.unwrap().leader, Some(2));
+    let page = caller.call(Call::conflicts(None, 1), &CallOptions::with_timeout(timeout)).await.unwrap();
     assert_eq!((page.conflicts.len(), page.next.as_deref()), (1, Some("c1")));
-    assert_eq!(caller.call(Call::conflicts(Some("c1"), 1), &CallOptions::within(timeout)).await.unwrap().next, None);
-    caller.call(Call::acknowledge_conflict("c2"), &CallOptions::within(timeout)).await.unwrap();
-    let none = caller.call(Call::acknowledge_conflict("c3"), &CallOptions::within(timeout)).await;
-    assert!(matches!(none, Err(Cause::Rejected { code: Code::NotFound, .. })), "{none:?}");
-    let mut faults = caller.call(Call::faults(), &CallOptions::within(timeout)).await.unwrap();
-    faults.peers.entry(2).or_default().incoming.drop = true;
-    assert_eq!(caller.call(Call::set_faults(&faults), &CallOptions::within(timeout)).await.unwrap(), faults);
-    assert!(caller.call(Call::probe(timeout), &CallOptions::within(timeout)).await.unwrap()[&2]);
-    assert!(caller.call(Call::ready(Some(Mode::Cp)), &CallOptions::within(timeout)).await.unwrap().ready);
     assert_eq!(
-        caller.call(Call::ready(Some(Mode::Ap)), &CallOptions::within(timeout)).await,
+        caller.call(Call::conflicts(Some("c1"), 1), &CallOptions::with_timeout(timeout)).await.unwrap().next,
+        None
+    );
+    caller.call(Call::acknowledge_conflict("c2"), &CallOptions::with_timeout(timeout)).await.unwrap();
+    let none = caller.call(Call::acknowledge_conflict("c3"), &CallOptions::with_timeout(timeout)).await;
+    assert!(matches!(none, Err(Cause::Rejected { code: Code::NotFound, .. })), "{none:?}");
+    let mut faults = caller.call(Call::faults(), &CallOptions::with_timeout(timeout)).await.unwrap();
+    faults.peers.entry(2).or_default().incoming.drop = true;
+    assert_eq!(caller.call(Call::set_faults(&faults), &CallOptions::with_timeout(timeout)).await.unwrap(), faults);
+    assert!(caller.call(Call::probe(timeout), &CallOptions::with_timeout(timeout)).await.unwrap()[&2]);
+    assert!(caller.call(Call::ready(Some(Mode::Cp)), &CallOptions::with_timeout(timeout)).await.unwrap().ready);
+    assert_eq!(
+        caller.call(Call::ready(Some(Mode::Ap)), &CallOptions::with_timeout(timeout)).await,
         Err(Cause::Server(FailureReason::Starting))
     );
 }

@@ -66,7 +66,7 @@ async fn write(cluster: Arc<Cluster>) {
         let actions = Vec::from_iter(names(batch).map(register));
         let caller = cluster.nodes[&cluster.leader().unwrap_or(1)].caller.clone();
         requests.spawn(async move {
-            (batch, caller.call(Call::batch(Mode::Cp, &actions), &CallOptions::within(CALL_TIMEOUT)).await)
+            (batch, caller.call(Call::batch(Mode::Cp, &actions), &CallOptions::with_timeout(CALL_TIMEOUT)).await)
         });
         sleep(if last_decided.elapsed() < STORM_AFTER { PERIOD } else { STORM_PERIOD }).await;
         while let Some(Ok((batch, reply))) = requests.try_join_next() {

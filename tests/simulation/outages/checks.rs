@@ -30,7 +30,7 @@ fn registration(name: &Name) -> Action {
 /// enough.
 pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> anyhow::Result<()> {
     let name: Name = format!("probe-{}", cluster.simulation.fork().random::<u32>()).parse()?;
-    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::within(CALL_TIMEOUT));
+    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::with_timeout(CALL_TIMEOUT));
     let (mut action, mut last) = (registration(&name), None);
     let writing = async {
         while let Err(error) = caller.call(Call::execute(Mode::Cp, &action), &options).await {
@@ -49,7 +49,7 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
 /// and that it is unsure for long enough after it has lacked a majority. Returns the first failure.
 pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) -> anyhow::Error {
     let action = registration(&format!("probe-{id}").parse().unwrap());
-    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::within(CALL_TIMEOUT));
+    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::with_timeout(CALL_TIMEOUT));
     let (mut served, mut had_majority) = (Instant::now(), Instant::now());
     // The last process that was seen to serve in a minority, and when.
     let mut in_minority = None;

@@ -16,7 +16,7 @@ use super::simulated;
 fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
-        let client = |urls: &[&str], ms| nodes.client_of(urls, Mode::Cp).within(Duration::from_millis(ms));
+        let client = |urls: &[&str], ms| nodes.client_of(urls, Mode::Cp).with_timeout(Duration::from_millis(ms));
         let silent = nodes.cut_proxy(1).await;
         let both = client(&[&silent.url, nodes.url(1)], 6_000);
         assert_eq!(both.whereis("nobody").await, Ok(None));
@@ -67,6 +67,6 @@ fn a_client_of_a_cut_cluster_finds_the_majority() {
         let first = nodes.client_of(&[nodes.url(1)], Mode::Cp);
         let refused = first.join("workers", "w2").send().await.unwrap_err();
         assert!(matches!(refused, Error::NotApplied(_) | Error::Unknown(_)), "{refused}");
-        assert_eq!(first.reading(Consistency::Stale).whereis("x").await, Ok(None));
+        assert_eq!(first.with_consistency(Consistency::Stale).whereis("x").await, Ok(None));
     });
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_api::{EndTime, Holder, Mode, Page, Refusal};
-use quorate_client::{Client, ClientEvent, Election, Group, HeldNameLoss, LeaseLoss, NameLoss};
+use quorate_client::{Client, ClientEvent, Election, Group, HeldEntryLoss, LeaseLoss, NameLoss};
 use tokio::time::{sleep, timeout};
 
 use super::nodes::{Nodes, SOON, is_restored};
@@ -82,7 +82,7 @@ fn a_holder_finds_out_whatever_has_ended_its_name() {
                 // has.
                 client.register(way, "a").lease(&held.lease().id()).send().await.unwrap();
             }
-            let ended = HeldNameLoss::Taken(Box::new(NameLoss::Ended { was: held.granted().entry.holder.clone() }));
+            let ended = HeldEntryLoss::Taken(Box::new(NameLoss::Ended { was: held.granted().entry.holder.clone() }));
             assert_eq!(timeout(SOON, held.lost()).await, Ok(ended.clone()), "{mode} {way}");
             assert_eq!(held.lost().await, ended, "a loss is final");
             assert!(!held.is_held() && held.remaining().is_zero() && held.lease().is_held(), "{mode} {way}");
@@ -103,9 +103,7 @@ fn one_ended_name_among_thousands_is_found_and_the_others_stay() {
             let names = (0..1_200).map(|at| format!("n{at}")).collect::<Vec<_>>();
             let mut granted = Vec::new();
             for names in names.chunks(50) {
-                granted.extend(
-                    join_all(names.iter().map(|name| lease.register(client.register(name.as_str(), "a")))).await,
-                );
+                granted.extend(join_all(names.iter().map(|name| lease.register(name.as_str(), "a", "{}"))).await);
             }
             lease.release(granted[0].as_ref().unwrap()).await.unwrap();
             for name in ["n1199", "n7"] {
@@ -159,8 +157,8 @@ fn a_lease_keeps_itself_alive_and_its_end_ends_all_entries() {
         for mode in Mode::ALL {
             let client = client(&nodes, mode);
             let lease = client.lease(Duration::from_secs(3)).await.unwrap();
-            lease.register(client.register("bound", "a")).await.unwrap();
-            let granted = lease.join(client.join("group", "a")).await.unwrap();
+            lease.register("bound", "a", "{}").await.unwrap();
+            let granted = lease.join("group", "a", "{}").await.unwrap();
             // Without keep-alives the lease would end sooner.
             assert!(timeout(Duration::from_secs(4), lease.lost()).await.is_err());
             assert!(lease.is_held());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::{Change, EndTime, Filter, Mode};
 use quorate_client::{
-    Client, ClientEvent, Election, Group, HeldNameLoss, InboxUpdate, LeaseLoss, MoveReason, NameLoss, Watch,
+    Client, ClientEvent, Election, Group, HeldEntryLoss, InboxUpdate, LeaseLoss, MoveReason, NameLoss, Watch,
     WatchUpdate,
 };
 use tokio::time::{sleep, timeout};
@@ -93,12 +93,12 @@ fn a_revoke_stops_only_a_holder_that_never_registers_again() {
             client.revoke_lease(lease).await.unwrap();
         }
         // This does not wait for the next keep-alive to find the lease gone.
-        held.lease().join(client.join("web", "a")).await.unwrap();
+        held.lease().join("web", "a", "{}").await.unwrap();
         events.wait_for(is_restored).await;
         let entry = client.whereis("job").await.unwrap().unwrap();
         assert!(held.is_held() && held.lease().id() != revoked);
         assert_eq!((entry.token, entry.lease), (held.token(), Some(held.lease().id())));
-        assert_eq!(timeout(SOON, single.lost()).await, Ok(HeldNameLoss::Lease(LeaseLoss::Ended)));
+        assert_eq!(timeout(SOON, single.lost()).await, Ok(HeldEntryLoss::Lease(LeaseLoss::Ended)));
         assert_eq!(client.whereis("lock").await, Ok(None));
     });
 }
@@ -111,9 +111,9 @@ fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
         let (client, mut events) = nodes.client_with_events(&[&proxy.url], Mode::Ap);
         let lease = client.lease(Duration::from_secs(4)).await.unwrap();
         for name in ["kept", "taken"] {
-            lease.register(client.register(name, "a")).await.unwrap();
+            lease.register(name, "a", "{}").await.unwrap();
         }
-        lease.join(client.join("web", "a")).await.unwrap();
+        lease.join("web", "a", "{}").await.unwrap();
         let former = lease.id();
         // The server keeps the lease that the client gives up.
         let keep_former = async {
@@ -155,7 +155,7 @@ fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that_hang(
         let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &hanging, nodes.url(2)], Mode::Ap);
         let ttl = Duration::from_secs(3);
         let lease = client.single_lease(ttl).await.unwrap();
-        lease.join(client.join("web", "a")).await.unwrap();
+        lease.join("web", "a", "{}").await.unwrap();
         // These would take a minute if each of them waited for the search.
         let reads = async {
             for _ in 0..200 {
@@ -181,7 +181,7 @@ fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let hanging = nodes.cut_proxy(1).await.url;
         let urls = [nodes.url(1), &hanging, nodes.url(2)];
-        let (alone, majority) = (client(&nodes, &urls[..1]), client(&nodes, &[nodes.url(3)]).writing_to(2));
+        let (alone, majority) = (client(&nodes, &urls[..1]), client(&nodes, &[nodes.url(3)]).with_acks(2));
         let mut inbox = client(&nodes, &urls).inbox("a").unwrap();
         inbox.opened().await.unwrap();
         let mut watch = alone.watch(Filter::default());
@@ -211,7 +211,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let (minority, majority) = (client(&nodes, &[nodes.url(1)]), client(&nodes, &[nodes.url(2)]));
         let to_majority = nodes.cut_proxy(2).await;
-        let first = client(&nodes, &[nodes.url(1), &to_majority.url]).writing_to(3);
+        let first = client(&nodes, &[nodes.url(1), &to_majority.url]).with_acks(3);
         let first = Election::new(&first, "job", "a").unwrap().ttl(Duration::from_secs(4)).try_now().await.unwrap();
         let former = first.lease().id();
         nodes.cut_off(1);
@@ -229,7 +229,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
         let heal = async {
             to_majority.set_cut(false);
             let loss = timeout(SOON, first.lost()).await.unwrap();
-            assert!(matches!(&loss, HeldNameLoss::Taken(loss) if matches!(**loss, NameLoss::Taken { .. })), "{loss}");
+            assert!(matches!(&loss, HeldEntryLoss::Taken(loss) if matches!(**loss, NameLoss::Taken { .. })), "{loss}");
             // As if its process had ended.
             drop(first);
             nodes.heal();
@@ -247,7 +247,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
 fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let (minority, majority) = (client(&nodes, &[nodes.url(1)]), client(&nodes, &[nodes.url(2)]).writing_to(2));
+        let (minority, majority) = (client(&nodes, &[nodes.url(1)]), client(&nodes, &[nodes.url(2)]).with_acks(2));
         let to_majority = nodes.cut_proxy(2).await;
         nodes.cut_off(1);
         let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
@@ -255,7 +255,7 @@ fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() 
         let former = lease.id();
         let mut granted = Vec::new();
         for name in ["released", "twin", "closed"] {
-            granted.push(lease.register(client.register(name, "a")).await.unwrap());
+            granted.push(lease.register(name, "a", "{}").await.unwrap());
         }
         to_majority.set_cut(false);
         for _ in &granted {
@@ -292,7 +292,7 @@ fn a_member_that_has_moved_joins_over_its_predecessor_which_does_not_fight_back(
         let (majority, mut earlier_events) = nodes.client_with_events(&[nodes.url(2)], Mode::Ap);
         let web = |client: &Client| Group::new(client, "web").unwrap();
         let ttl = Duration::from_secs(6);
-        let _earlier = web(&majority.writing_to(3)).join("a", "{}", ttl).await.unwrap();
+        let _earlier = web(&majority.with_acks(3)).join("a", "{}", ttl).await.unwrap();
         let to_majority = nodes.cut_proxy(2).await;
         nodes.cut_off(1);
         let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);

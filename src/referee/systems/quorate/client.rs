@@ -353,7 +353,7 @@ pub async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadline: Inst
         groups.insert(group.clone().into(), members);
     }
     let leader = match mode {
-        Mode::Cp => caller.call(Call::cluster(), &CallOptions::within(time_left(deadline)?)).await?.leader,
+        Mode::Cp => caller.call(Call::cluster(), &CallOptions::with_timeout(time_left(deadline)?)).await?.leader,
         Mode::Ap => None,
     };
     Ok(View { node, names, groups, leader })
@@ -365,7 +365,7 @@ pub async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow::Resul
     let mut after = None;
     loop {
         let page = caller
-            .call(Call::conflicts(after.as_deref(), PAGE_LIMIT_MAX), &CallOptions::within(time_left(deadline)?))
+            .call(Call::conflicts(after.as_deref(), PAGE_LIMIT_MAX), &CallOptions::with_timeout(time_left(deadline)?))
             .await?;
         records.extend(page.conflicts.into_iter().map(|record| Conflict {
             id: record.id,

@@ -24,7 +24,7 @@ impl Cluster {
     pub(super) async fn cp_leader(&self) -> Option<NodeId> {
         let leaders = self
             .call_all(|_, caller| async move {
-                caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await.ok()?.leader
+                caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await.ok()?.leader
             })
             .await;
         let mut votes = BTreeMap::<NodeId, usize>::new();
@@ -46,7 +46,8 @@ impl Cluster {
         let member = self.node(to)?.member_id();
         let mut error = anyhow!("no other node runs");
         for node in self.running_but(to) {
-            match node.caller.call(Call::transfer_leader(Some(member)), &CallOptions::within(CALL_TIMEOUT)).await {
+            match node.caller.call(Call::transfer_leader(Some(member)), &CallOptions::with_timeout(CALL_TIMEOUT)).await
+            {
                 Ok(_) => {
                     while self.cp_leader().await != Some(to) {
                         sleep(POLL_PERIOD).await;
@@ -66,7 +67,7 @@ impl Cluster {
         ensure!(!others.is_empty(), "no other node runs");
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
-            match other.call(Call::remove_node(member), &CallOptions::within(CALL_TIMEOUT)).await {
+            match other.call(Call::remove_node(member), &CallOptions::with_timeout(CALL_TIMEOUT)).await {
                 Ok(_) => return Ok(()),
                 // An earlier attempt removed the member, and its answer was lost.
                 Err(CommandError::NotApplied(Cause::Rejected { code: Code::NotFound, .. })) => return Ok(()),
@@ -101,7 +102,9 @@ impl Cluster {
 
 /// Returns whether the member at a node sees itself as a voter.
 async fn is_voter(node: &Node) -> bool {
-    let Ok(cluster) = node.caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await else { return false };
+    let Ok(cluster) = node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await else {
+        return false;
+    };
     cluster.nodes.iter().any(|member| member.id == node.member_id() && member.role != Role::Learner)
 }
 

@@ -199,7 +199,7 @@ impl Cluster {
     /// Returns whether a node answers its clients.
     async fn is_ready(&self, node: &Node) -> bool {
         node.caller
-            .call(Call::ready(Some(self.mode)), &CallOptions::within(ANSWER_TIMEOUT))
+            .call(Call::ready(Some(self.mode)), &CallOptions::with_timeout(ANSWER_TIMEOUT))
             .await
             .is_ok_and(|answer| answer.ready)
     }
@@ -240,11 +240,11 @@ impl Cluster {
 
 async fn check_ready(node: &Node) -> anyhow::Result<()> {
     for mode in Mode::ALL {
-        if !node.caller.call(Call::ready(Some(mode)), &CallOptions::within(ANSWER_TIMEOUT)).await?.ready {
+        if !node.caller.call(Call::ready(Some(mode)), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await?.ready {
             bail!("{mode} is not ready");
         }
     }
-    let cluster = node.caller.call(Call::cluster(), &CallOptions::within(ANSWER_TIMEOUT)).await?;
+    let cluster = node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await?;
     match cluster.nodes.iter().find(|other| !matches!(other.state, PeerState::Me | PeerState::Alive)) {
         Some(other) => bail!("node {} is {}", other.id, other.state.as_str()),
         None if cluster.leader.is_none() => bail!("there is no leader"),
@@ -254,7 +254,7 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
 
 /// Returns whether a node and one of its peers refuse each other.
 async fn is_refused(node: &Node) -> bool {
-    let status = node.caller.call(Call::cluster(), &CallOptions::within(ANSWER_TIMEOUT)).await;
+    let status = node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await;
     status.is_ok_and(|status| status.nodes.iter().any(|peer| peer.refused.is_some()))
 }
 
@@ -286,11 +286,14 @@ impl Running for Cluster {
             return network.set(links).await;
         }
         let faults = self.link_faults(links);
-        let replies = self.call_all(|node, caller| {
-            let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
-            let wanted = Faults { disk, ..faults.get(&node).cloned().unwrap_or_default() };
-            async move { (caller.call(Call::set_faults(&wanted), &CallOptions::within(ANSWER_TIMEOUT)).await, wanted) }
-        });
+        let replies =
+            self.call_all(|node, caller| {
+                let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
+                let wanted = Faults { disk, ..faults.get(&node).cloned().unwrap_or_default() };
+                async move {
+                    (caller.call(Call::set_faults(&wanted), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await, wanted)
+                }
+            });
         for (node, (reply, wanted)) in replies.await {
             let in_force = reply.with_context(|| format!("node {node} did not take its faults"))?;
             if in_force != wanted {
@@ -305,7 +308,8 @@ impl Running for Cluster {
             return network.reached(node, deadline).await;
         }
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let probes = self.node(node)?.caller.call(Call::probe(PROBE_TIMEOUT), &CallOptions::within(timeout)).await?;
+        let probes =
+            self.node(node)?.caller.call(Call::probe(PROBE_TIMEOUT), &CallOptions::with_timeout(timeout)).await?;
         let answered = probes.into_iter().filter(|(_, has_answered)| *has_answered);
         Ok(Reach { fully: answered.filter_map(|(member, _)| self.node_of(member)).collect(), ..Reach::default() })
     }
@@ -391,7 +395,7 @@ impl Running for Cluster {
 
     async fn set_disk(&self, node: NodeId, fault: DiskFault) -> anyhow::Result<()> {
         lock(&self.disk_faults).insert(node, fault);
-        let (caller, options) = (&self.node(node)?.caller, CallOptions::within(ANSWER_TIMEOUT));
+        let (caller, options) = (&self.node(node)?.caller, CallOptions::with_timeout(ANSWER_TIMEOUT));
         let wanted = Faults { disk: fault, ..caller.call(Call::faults(), &options).await? };
         let in_force = caller.call(Call::set_faults(&wanted), &options).await?;
         if in_force != wanted {

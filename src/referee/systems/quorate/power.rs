@@ -28,7 +28,7 @@ impl Cluster {
         let caller = &self.node(self.cp_leader().await.unwrap_or(1))?.caller;
         let batch = filler_batch()?;
         let write = async || {
-            let options = CallOptions::within(ANSWER_TIMEOUT);
+            let options = CallOptions::with_timeout(ANSWER_TIMEOUT);
             if caller.call(Call::batch(Mode::Cp, &batch), &options).await.is_err() {
                 sleep(POLL_PERIOD).await;
             }
