@@ -45,7 +45,10 @@ defmodule Quorate do
   - `:ttl`: how long a name outlives its BEAM node, in ms; 10,000 by default. If only the process
     dies, its name goes as soon as its linked processes have ended.
   - `:timeout`: the deadline of each call, in ms; 2,000 by default.
-  - `:credential`: the token for servers that require one.
+  - `:queue_timeout`: a client has at most 32 calls in flight, and the `:timeout` of a call begins
+    at its turn. A call waits this long for its turn, 30,000 ms by default, but gives up when no
+    server has responded for the `:timeout`. Renewals never wait.
+  - `:credential`: the access token for servers that require one.
   - `:ssl`: options of `:ssl.connect/3` for https, such as `cacertfile: "ca.crt"`.
   - `:name`: for a second client, such as one in the other mode: an alias. Use it in the key, as in
     `{:via, Quorate, {MyClient, "cart-17"}}` and `Quorate.members({MyClient, "room-7"})`.
@@ -54,10 +57,24 @@ defmodule Quorate do
 
   Then functions exit, as `GenServer.call/3` does, with `{:quorate, :unavailable, why}`, or with
   `{:quorate, :refused, why}` if the server refuses the request. So does the start of a process with
-  a `:via` name; for a supervisor that is an error like any other.
+  a `:via` name; for a supervisor that is an error like any other. In `ap`, `join/2` succeeds
+  without a server.
   """
 
-  alias Quorate.{Client, Entry, Keeper, Name, Owner, Release, Watcher}
+  alias Quorate.{
+    Client,
+    Entry,
+    Guard,
+    Keeper,
+    Limiter,
+    Log,
+    Meta,
+    Name,
+    Owner,
+    Record,
+    Release,
+    Watcher
+  }
 
   @typedoc """
   A name or a group: any term. The registry knows a string as itself, and `:leader` and `{:cart,
@@ -65,6 +82,7 @@ defmodule Quorate do
 
   A pair that begins with the `:name` of a client is `{client, name}`: `{Discovery, "web"}` is
   `"web"` at the client `Discovery`. For that pair as a name, write `{Quorate, {Discovery, "web"}}`.
+  If a pair begins with an alias that is neither a client nor a module, a warning is logged once.
   """
   @type key :: name | {client :: module, name}
   @type name :: term
@@ -75,8 +93,26 @@ defmodule Quorate do
   """
   @type owner :: pid | String.t()
 
+  @typedoc """
+  A map that is stored as JSON, and therefore read back with string keys. Dates and times become
+  ISO 8601 strings, and other structs with `String.Chars` their text. Any other struct, tuple or pid
+  raises an `ArgumentError`.
+  """
+  @type meta :: map
+
+  @typedoc "A name with its `:owner`, or a `:member` of a `:group`, as the registry has it."
+  @type entry :: %{
+          optional(:name | :owner | :group | :member) => String.t(),
+          meta: meta,
+          lease: String.t() | nil,
+          token: pos_integer | String.t(),
+          revision: String.t()
+        }
+
   @doc "Returns a specification for a supervisor. Put it before the processes that use names."
   def child_spec(options) do
+    # A supervisor logs the arguments of a child that fails.
+    options = options |> Client.validate!() |> Client.hide_secrets()
     %{Keeper.child_spec(options) | id: Keyword.get(options, :name, __MODULE__)}
   end
 
@@ -89,8 +125,7 @@ defmodule Quorate do
     {config, name, text} = split(key)
 
     with nil <- local(config, text),
-         {:ok, entry} <- Entry.claim(config, %Entry{key: {:name, text}, pid: pid, name: name}),
-         :ok <- Keeper.keep(config.name, entry) do
+         :ok <- claim(config, %Entry{key: {:name, text}, pid: pid, name: name}) do
       :yes
     else
       pid when is_pid(pid) -> :no
@@ -126,7 +161,7 @@ defmodule Quorate do
   @spec whereis_name(key) :: pid | :undefined
   def whereis_name(key) do
     {config, _, text} = split(key)
-    owner = local(config, text) || result(Entry.owner(config, text))
+    owner = local(config, text) || owner(key)
     if is_pid(owner), do: owner, else: :undefined
   end
 
@@ -160,7 +195,72 @@ defmodule Quorate do
   @spec owner(key) :: owner | nil
   def owner(key) do
     {config, _, name} = split(key)
-    config |> Entry.owner(name) |> result()
+    config |> Limiter.run(fn -> Entry.owner(config, name) end) |> result()
+  end
+
+  @doc """
+  Returns the entry of a name, which includes its meta, or `nil`. The option `:timeout` limits the
+  whole call, including the wait for its turn.
+  """
+  @spec lookup(key, timeout: pos_integer) :: entry | nil
+  def lookup(key, options \\ []) do
+    {config, _, name} = split(key)
+    options = Keyword.validate!(options, [:timeout])
+    config |> within(options[:timeout], &Record.get(&1, name)) |> result()
+  end
+
+  @doc """
+  Writes a name that belongs to no process and has no lease, so it stays until it is deleted.
+
+  With `if_match: revision` the entry has to be unchanged since that revision, and with
+  `if_match: :absent` the name has to be free. Without a condition, it has to be free or belong
+  to `owner`. Otherwise this returns `{:error, :conflict}`. Conditions are atomic only in `cp`.
+  The option `:timeout` is that of `lookup/2`.
+
+  Exits with `{:quorate, :unknown, why}` if the write may have been applied. After any other failure
+  it was certainly not applied.
+  """
+  @spec put(key, String.t(), meta, if_match: String.t() | :absent, timeout: pos_integer) ::
+          {:ok, entry} | {:error, :conflict}
+  def put(key, owner, meta, options \\ []) when is_binary(owner) do
+    {config, _, name} = split(key)
+    options = Keyword.validate!(options, [:if_match, :timeout])
+    body = %{owner: owner, meta: Meta.normalize!(meta)}
+
+    case within(config, options[:timeout], &Record.put(&1, name, body, options[:if_match])) do
+      {:ok, entry} -> {:ok, entry}
+      :conflict -> {:error, :conflict}
+      {:error, reason} -> failed(reason)
+    end
+  end
+
+  @doc """
+  Replaces the meta of a name that a process of this BEAM node holds. The fencing token stays the
+  same. Exits like `put/4`.
+  """
+  @spec set_meta(key, meta) :: :ok | {:error, :not_owner}
+  def set_meta(key, meta) do
+    {config, _, name} = split(key)
+    meta = Meta.normalize!(meta)
+
+    with %Entry{lost: false} = entry <- Keeper.find(config.name, {:name, name}),
+         entry = %{entry | meta: meta},
+         :written <- Limiter.run(config, fn -> Record.put_meta(config, entry) end),
+         :ok <- Keeper.set_meta(config.name, entry) do
+      :ok
+    else
+      :stale ->
+        failed({:unknown, "the registration has changed during the write; set the meta again"})
+
+      :missing when config.mode == :ap ->
+        failed({:unavailable, "the server does not show the name; try again after a renewal"})
+
+      {:error, reason} ->
+        failed(reason)
+
+      _not_held ->
+        {:error, :not_owner}
+    end
   end
 
   @doc """
@@ -175,36 +275,82 @@ defmodule Quorate do
   @spec token(key) :: pos_integer | String.t() | nil
   def token(key) do
     {config, _, text} = split(key)
-    entry = Keeper.find(config.name, {:name, text})
+    valid_token(config, {:name, text})
+  end
 
-    if entry && Keeper.valid?(config, entry),
-      do: if(config.mode == :cp, do: String.to_integer(entry.token), else: entry.token)
+  @doc "Returns the fencing token of a local process's membership, as `token/1` does for a name."
+  @spec member_token(key, String.t(), pid) :: pos_integer | String.t() | nil
+  def member_token(key, member, pid \\ self()) do
+    {config, _, group} = split(key)
+    valid_token(config, {:member, group, member, pid})
+  end
+
+  defp valid_token(config, key) do
+    entry = Keeper.find(config.name, key)
+    if entry && Keeper.valid?(config, entry), do: Record.token(config, entry.token)
   end
 
   @doc """
-  Puts the calling process into a group until it leaves or dies.
+  Puts the calling process into a group until it leaves or dies. The options are:
 
-  Options: `:meta`, a map that the others see, and `:member`, a string to be listed as instead of the
-  pid, such as `"10.0.0.5:4000"`. Join again to change the meta.
+  - `:meta`: a `t:meta/0` that the others see. Join again to change it.
+  - `:member`: a string to be listed as instead of the pid, such as `"10.0.0.5:4000"`.
+  - `:defer`: if no server responds, log a warning, return `:ok` and join in the background. This is
+    the default in `ap`. A rejection by a server still exits, or is logged if it comes later.
+  - `rejoin: false`, in `cp` only: hold the membership like a name. When it is lost, the process is
+    stopped with `{:quorate, :name_lost, group, nil}`. Its meta cannot be changed.
 
   If the membership ends in another way, the next renewal joins again. Processes that join with the
   same `:member` are listed once, with the meta of the last one. If that one leaves, the next renewal
   of another one brings the member back.
   """
-  @spec join(key, meta: map, member: String.t()) :: :ok
+  @spec join(key, meta: meta, member: String.t(), defer: boolean, rejoin: boolean) :: :ok
   def join(key, options \\ []) do
-    {config, _, group} = split(key)
-    options = Keyword.validate!(options, meta: %{}, member: Owner.text(self()))
-    key = {:member, group, options[:member], self()}
+    {config, name, group} = split(key)
+    defaults = [meta: %{}, member: Owner.text(self()), defer: config.mode == :ap, rejoin: true]
+    options = options |> Keyword.validate!(defaults) |> Map.new()
+    key = {:member, group, options.member, self()}
+    known = Keeper.find(config.name, key)
+    check_join(config, known, options)
 
-    entry = Keeper.find(config.name, key) || %Entry{key: key, pid: self()}
+    entry = known || %Entry{key: key, pid: self(), name: name, rejoin: options.rejoin}
+    entry = %{entry | meta: Meta.normalize!(options.meta)}
 
-    with {:ok, entry} <- Entry.claim(config, %{entry | meta: options[:meta]}),
-         :ok <- Keeper.keep(config.name, entry) do
-      :ok
-    else
+    # A supervisor starts its children in turn, so only the first one waits for the timeout.
+    result =
+      if options.defer and Keeper.deferring?(config.name),
+        do: {:error, {:unavailable, "an earlier join is still waiting"}},
+        else: claim(config, entry)
+
+    case result do
+      :ok -> :ok
+      {:error, {:unavailable, why}} when options.defer -> defer(config, entry, why)
       {:error, reason} -> failed(reason)
     end
+  end
+
+  defp check_join(config, known, options) do
+    cond do
+      not (is_binary(options.member) and String.valid?(options.member)) ->
+        raise ArgumentError, "Quorate: member has to be a string, not #{inspect(options.member)}"
+
+      not options.rejoin and (config.mode == :ap or options.defer) ->
+        raise ArgumentError, "Quorate: rejoin: false needs a client with mode: :cp, and no :defer"
+
+      known != nil and not (known.rejoin and options.rejoin) ->
+        raise ArgumentError, "Quorate: with rejoin: false, leave the group before you join again"
+
+      true ->
+        :ok
+    end
+  end
+
+  defp defer(config, entry, why) do
+    Log.write(:warning, fn ->
+      "#{inspect(entry.pid)} will join #{inspect(entry.name)} when a server responds: #{why}"
+    end)
+
+    Keeper.defer(config.name, entry)
   end
 
   @doc """
@@ -221,7 +367,7 @@ defmodule Quorate do
   @spec members(key) :: [{owner, map}]
   def members(key) do
     {config, _, group} = split(key)
-    config |> Entry.members(group) |> result()
+    config |> Limiter.run(fn -> Entry.members(config, group) end) |> result()
   end
 
   @doc """
@@ -230,16 +376,76 @@ defmodule Quorate do
   The messages are `{:quorate, :owner, name, owner}` and `{:quorate, :members, group, members}`, with
   what `owner/1` and `members/1` return. To end this, stop the process that is returned.
 
+  With `:entries`, a list of filters takes the place of the name: `:name`, `:name_prefix` and
+  `:group`, as in `watch(:entries, name_prefix: "jobs/", group: "workers")`. The message is
+  `{:quorate, :entries, key, entries}`, with a `t:entry/0` for everything that matches any filter.
+
+  A slow reader should pass `active: :once`. The watch then pauses after each message until
+  `watch_next/1` is called, so the reader gets the newest state instead of a backlog.
+
   In `ap`, a server that is cut off or has just started may lack live entries. The watch moves to a
   server that is sure. While there is none, it reports no end but those that somebody has asked for.
   """
-  @spec watch(:owner | :members, key) :: {:ok, pid}
-  def watch(subject, key) when subject in [:owner, :members] do
-    {config, _, name} = split(key)
-    Watcher.start_link(config, subject, key, name)
+  @spec watch(:owner | :members | :entries, key, active: true | :once) :: {:ok, pid}
+  def watch(subject, key, options \\ []) when subject in [:owner, :members, :entries] do
+    {config, name, text} = split(key)
+    target = if subject == :entries, do: name, else: text
+    Watcher.start_link(config, subject, key, target, Keyword.validate!(options, [:active]))
   end
 
-  defp forget(config, key), do: Release.run(config, Keeper.forget(config.name, key))
+  @doc "Asks a watch with `active: :once` for the newest state, once that differs from the last."
+  @spec watch_next(pid) :: :ok
+  defdelegate watch_next(watch), to: Watcher, as: :next
+
+  @doc """
+  Returns the `:client` that a key refers to, with its `:mode`, `:ttl` and `:timeout`. Also returns
+  the `:name` without the client, and the `:text` by which the registry knows that name.
+  """
+  @spec resolve(key) :: map
+  def resolve(key) do
+    {config, name, text} = split(key)
+    settings = Map.take(config, [:mode, :ttl, :timeout])
+    Map.merge(settings, %{client: config.name, name: name, text: text})
+  end
+
+  @doc """
+  Sends an exit signal to the caller's child, and waits until the child and its linked descendants
+  have ended. Kills those that are left after `timeout` ms. A process that holds a name on behalf of
+  a child calls this before it gives the name up. The caller has to trap exits.
+  """
+  @spec stop_child(pid, term, non_neg_integer) :: :ok
+  def stop_child(pid, reason, timeout) do
+    # The ttl only bounds the wait for processes that hang in native code.
+    tree = %{pid: pid, workers: [], keeper: nil, ttl: 10_000}
+
+    with [_ | _] = killed <- Guard.stop_tree(tree, reason, timeout) do
+      Log.write(:warning, fn -> "killed #{inspect(killed)}, still running after #{timeout} ms" end)
+    end
+
+    :ok
+  end
+
+  defp claim(config, entry) do
+    with {:ok, entry} <- Limiter.run(config, fn -> Entry.claim(config, entry) end),
+         do: Keeper.keep(config.name, entry)
+  end
+
+  # If the release cannot be sent, the entries expire with their leases.
+  defp forget(config, key) do
+    entries = Keeper.forget(config.name, key)
+    if entries != [], do: Limiter.run(config, fn -> Release.run(config, entries) end)
+    :ok
+  end
+
+  defp within(config, nil, fun), do: Limiter.run(config, fn -> fun.(config) end)
+
+  defp within(config, timeout, fun) when is_integer(timeout) and timeout > 0 do
+    deadline = System.monotonic_time(:millisecond) + timeout
+
+    Limiter.run(%{config | queue_timeout: timeout}, fn ->
+      fun.(%{config | timeout: max(deadline - System.monotonic_time(:millisecond), 1)})
+    end)
+  end
 
   # Returns the config of the client, the name, and the text that the registry has for the name.
   @doc false

@@ -74,4 +74,39 @@ defmodule GroupsTest do
     assert_receive {:quorate, :members, ^group, members} when length(members) == 1_001, 60_000
     GenServer.stop(watcher)
   end
+
+  test "ap: a join succeeds without a server, and a rejected one blocks no other", %{name: name} do
+    Logs.forward("is not listed under #{inspect(name)}")
+    port = Cluster.free_port()
+    group = {client(:ap, endpoints: [Server.url(port)], timeout: 500), name}
+    Cluster.quorate(["join", name, "m1", "--meta", ~s({"predecessor":true})], :ap)
+    too_large = [member: "large", meta: %{text: String.duplicate("x", 20_000)}]
+
+    {time, _} =
+      :timer.tc(fn -> for at <- 1..20, do: :ok = Quorate.join(group, member: "m#{at}") end)
+
+    assert time < 5_000_000, "each join has waited for its own timeout"
+    Quorate.join(group, too_large)
+    Quorate.join(group, member: "m2", meta: %{new: true})
+    for at <- 3..20, do: Quorate.leave(group, "m#{at}")
+    assert {:quorate, :unavailable, _} = catch_exit(Quorate.join(group, defer: false))
+
+    Wire.start_link(Cluster.port(1), port: port)
+    direct = {client(:ap, endpoints: [Cluster.url(1)]), name}
+    until(fn -> Quorate.members(direct) == [{"m1", %{}}, {"m2", %{"new" => true}}] end)
+    assert_receive {:log, _}, 30_000
+    assert {:quorate, :refused, _} = catch_exit(Quorate.join(direct, too_large))
+  end
+
+  test "a slow reader gets the newest list instead of a backlog", %{name: name} do
+    group = {client(:cp), name}
+    {:ok, watch} = Quorate.watch(:members, group, active: :once)
+    await_members(group, [])
+    for at <- 1..5, do: Quorate.join(group, member: "m#{at}")
+    until(fn -> map_size(:sys.get_state(watch).newest) == 5 end)
+    refute_received _
+    Quorate.watch_next(watch)
+    assert_receive {:quorate, :members, _, members}, 30_000
+    assert length(members) == 5
+  end
 end

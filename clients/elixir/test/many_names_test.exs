@@ -2,13 +2,13 @@ defmodule ManyNamesTest do
   # Not async: beside other tests, these requests and theirs would make each other's renewals late.
   use Case
 
-  test "thousands of names are kept longer than their ttl, and end with their processes", %{
+  test "thousands of names start together, outlast their ttl, and end with their processes", %{
     name: name
   } do
     count = 1_100
     clients = for mode <- [:cp, :ap], do: client(mode)
     keys = for client <- clients, at <- 1..count, do: {client, "#{name}#{at}"}
-    options = [max_concurrency: 32, timeout: :infinity]
+    options = [max_concurrency: 2 * count, timeout: :infinity]
     pids = for {:ok, {:ok, pid}} <- Task.async_stream(keys, &Holder.start/1, options), do: pid
     assert length(pids) == 2 * count
     Process.sleep(7_000)
@@ -17,5 +17,15 @@ defmodule ManyNamesTest do
     assert Enum.all?(ends, &Quorate.token/1)
     Enum.each(pids, &GenServer.stop/1)
     until(fn -> Enum.all?(ends, &(Quorate.owner(&1) == nil)) end)
+  end
+
+  test "requests in flight are bounded, and an outage fails the whole queue", %{name: name} do
+    wire = Wire.start_link(Cluster.port(1))
+    Wire.cut(wire)
+    key = {client(:cp, endpoints: [elem(wire, 0)], timeout: 300), name}
+    tasks = for _ <- 1..1_000, do: Task.async(fn -> catch_exit(Quorate.owner(key)) end)
+    whys = for {:quorate, :unavailable, why} <- Task.await_many(tasks, 5_000), do: why
+    assert length(whys) == 1_000
+    assert Enum.count(whys, &(&1 =~ "no answer within")) < 200
   end
 end

@@ -180,4 +180,19 @@ defmodule NamesTest do
     assert why =~ "http://127.0.0.1:1: no connection: :econnrefused"
     assert {:quorate, :unavailable, _} = catch_exit(Quorate.register_name({client, name}, self()))
   end
+
+  test "no state, child specification or error shows a secret", %{name: name} do
+    options = [endpoints: ["https://127.0.0.1:1"], credential: "s3cret", timeout: 50]
+    options = [ssl: [cacerts: [], password: "s3cret"]] ++ options
+    client = client(:cp, options)
+    {:ok, watch} = Quorate.watch(:owner, {client, name})
+    Process.flag(:trap_exit, true)
+
+    errors =
+      for wrong <- [[credentail: "s3cret"], [credential: "s3cret\n"], [ttl: 1]],
+          do: {:error, _} = Quorate.start_link(Keyword.merge(options, [name: Secret] ++ wrong))
+
+    shown = [Quorate.child_spec(options), :sys.get_status(client), :sys.get_status(watch), errors]
+    refute inspect(shown, limit: :infinity) =~ "s3cret"
+  end
 end

@@ -117,10 +117,10 @@ defmodule NetworkTest do
     server = Server.start(port)
     Server.quorate(port, ["register", name, "--owner", "a", "--mode", "ap"])
     {config, _, _} = Quorate.split({client(:ap, endpoints: [Server.url(port)]), name})
-    {:ok, watcher} = Quorate.Watcher.start_link(config, :owner, name, name, hold_max)
+    {:ok, watcher} = Quorate.Watcher.start_link(config, :owner, name, name, hold_max: hold_max)
     assert_receive {:quorate, :owner, _, "a"}, 30_000
 
-    # Not by polling its state: each question would begin the watcher's pause anew.
+    # Not by polling its state: each question would restart the watcher's timeout.
     report_hold = fn
       test, {:noreply, %{held_since: since}}, _ when since != nil -> send(test, :holds) && :done
       test, _, _ -> test

@@ -35,8 +35,19 @@ defmodule PagesTest do
     Cluster.until(fn -> Process.whereis(Quorate) == nil end)
     assert [_ | _] = blocks = blocks("coming-from-global.md")
     run(blocks)
+  end
 
-    # The page has used `{Game, 17}` as a name.
+  test "an alias that is neither a client nor a module is a name, with a warning" do
+    Cluster.until(fn -> Process.whereis(Quorate) == nil end)
+    start_supervised!({Quorate, endpoints: Cluster.urls()})
+    Logs.forward("neither a client nor a module")
+
+    for key <- [{Holder, 17}, {Quorate, {Meant, 17}}, {Game, 17}, {Game, 18}],
+        do: Quorate.owner(key)
+
+    assert_receive {:log, "Quorate: Game is" <> _}, 5_000
+    refute_received {:log, _}
+
     Process.flag(:trap_exit, true)
     assert {:error, {error, _}} = Quorate.start_link(name: Game, endpoints: Cluster.urls())
     assert error.message =~ "Start the client first"

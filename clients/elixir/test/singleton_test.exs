@@ -44,4 +44,19 @@ defmodule SingletonTest do
     assert_receive {:EXIT, ^pid, why}, 10_000
     assert why =~ "SingletonTest.Unnamed has to pass its option :name on"
   end
+
+  test "a child runs terminate/2 when it loses its name, but only until the deadline", %{
+    name: name
+  } do
+    wire = Wire.start_link(Cluster.port(1))
+    client = client(:cp, endpoints: [elem(wire, 0)], ttl: 3_000, timeout: 1_000)
+    child = {Reporter, test: self(), slow: true}
+    start_supervised!({Quorate.Singleton, name: {client, name}, child: child})
+    assert_receive {:started, pid, _, _}, 30_000
+    Wire.cut(wire)
+    assert_receive {:terminating, ^pid, _, {:quorate, :name_lost, ^name, nil}}, 10_000
+    key = {client(:cp), name}
+    until(fn -> Quorate.lookup(key)[:owner] != Quorate.Owner.text(pid) end)
+    refute Process.alive?(pid)
+  end
 end

@@ -93,14 +93,8 @@ defmodule StoppingTest do
     Process.exit(worker, :kill)
   end
 
-  defmodule ForwardedLog do
-    def log(%{msg: {:string, text}}, %{config: test}), do: send(test, {:log, to_string(text)})
-    def log(_, _), do: :ok
-  end
-
   test "a singleton that waits says why", %{name: name} do
-    :ok = :logger.add_handler(:forwarded, ForwardedLog, %{config: self()})
-    on_exit(fn -> :logger.remove_handler(:forwarded) end)
+    Logs.forward("the singleton waits")
     Cluster.quorate(["register", name, "--owner", "thief"])
     start_supervised!({Quorate.Singleton, name: {client(:cp), name}, child: Holder})
     assert_receive {:log, "Quorate: the singleton waits for " <> why}, 30_000

@@ -2,8 +2,8 @@ defmodule ViewTest do
   use ExUnit.Case, async: true
   alias Quorate.View
 
-  defp entry(member), do: %{"member" => member, "meta" => %{}}
-  defp members(view), do: view |> View.entries() |> Map.keys()
+  defp entry(member), do: %{"group" => "g", "member" => member, "meta" => %{}}
+  defp members(view), do: view |> View.entries() |> Enum.map(fn {{"g", member}, _} -> member end)
 
   defp stream(view, sure, members) do
     view

@@ -2,11 +2,11 @@ defmodule Quorate.Client do
   @moduledoc false
   # Calls to the servers of one cluster. If one server cannot answer, or is silent for a while, the
   # next one is asked, until the call's deadline. The silent one may still answer: it may only be
-  # slow. So every call that is sent here must be safe to repeat.
+  # slow. So every call that is sent here must be idempotent, except with `call_once/5`.
   #
   # Calls stay with the server that has answered, until another one has a better standing (`ap`).
 
-  alias Quorate.{HTTP, JSON, Servers}
+  alias Quorate.{HTTP, JSON, Limiter, Log, Servers}
 
   @options [
     :endpoints,
@@ -14,6 +14,7 @@ defmodule Quorate.Client do
     mode: :cp,
     ttl: 10_000,
     timeout: 2_000,
+    queue_timeout: 30_000,
     cluster_id: nil,
     credential: nil,
     ssl: []
@@ -33,10 +34,35 @@ defmodule Quorate.Client do
   @unsure 1
   @sure 2
 
+  @doc """
+  Wraps the access token and the TLS options in functions, because `inspect/1` and crash reports
+  print options and states, but not what a function has captured.
+  """
+  def hide_secrets(options) do
+    Enum.map(options, fn
+      {key, value} when key in [:credential, :ssl] and value != nil and not is_function(value) ->
+        {key, fn -> value end}
+
+      option ->
+        option
+    end)
+  end
+
+  @doc "Raises for unknown options without printing values: a misspelled option may be a secret."
+  def validate!(options) do
+    case Keyword.validate(options, @options) do
+      {:ok, options} ->
+        options
+
+      {:error, keys} ->
+        raise ArgumentError, "Quorate: unknown options #{inspect(keys)}; see `h Quorate`"
+    end
+  end
+
   @doc "Checks the options of a client, and makes it known to the functions that use it."
-  def publish(options) do
-    config = options |> Keyword.validate!(@options) |> Map.new()
-    scheme = if config.ssl == [], do: "http", else: "https"
+  def publish(options, limiter) do
+    config = options |> validate!() |> hide_secrets() |> Map.new() |> Map.put(:limiter, limiter)
+    scheme = if config.ssl.() == [], do: "http", else: "https"
     endpoints = config[:endpoints] |> List.wrap() |> Enum.flat_map(&endpoints(&1, scheme))
 
     unless endpoints != [] and Enum.all?(endpoints),
@@ -47,8 +73,13 @@ defmodule Quorate.Client do
     config.mode in [:ap, :cp] || invalid("mode", ":ap or :cp", config.mode)
     config.ttl in 1_000..86_400_000 || invalid("ttl", "1000 to 86400000 ms", config.ttl)
     config.timeout in 1..86_400_000 || invalid("timeout", "1 to 86400000 ms", config.timeout)
-    ssl = if Enum.any?(endpoints, & &1.tls), do: ssl(config.ssl), else: []
-    config = %{config | ssl: ssl, cluster_id: cluster_id(config.cluster_id)}
+
+    config.queue_timeout in 1..86_400_000 ||
+      invalid("queue_timeout", "1 to 86400000 ms", config.queue_timeout)
+
+    if config.credential, do: check_credential(config.credential.())
+    ssl = if Enum.any?(endpoints, & &1.tls), do: ssl(config.ssl.()), else: []
+    config = %{config | ssl: fn -> ssl end, cluster_id: cluster_id(config.cluster_id)}
     config = Map.merge(config, Servers.new(endpoints))
     Servers.refresh(config, 0)
     :persistent_term.put({Quorate, config.name}, config)
@@ -67,6 +98,13 @@ defmodule Quorate.Client do
     if is_binary(id) and id =~ ~r/\A[!-~]+\z/,
       do: id,
       else: invalid("cluster_id", "the id that `quorate cluster` shows", id)
+  end
+
+  defp check_credential(text) do
+    unless is_binary(text) and text =~ ~r/\A[ -~]*\z/ do
+      raise ArgumentError,
+            "Quorate: credential has to be an access token, as a string without a line break"
+    end
   end
 
   defp invalid(option, wanted, given) do
@@ -96,6 +134,7 @@ defmodule Quorate.Client do
       nil ->
         config = default(key)
         :persistent_term.put({Quorate, client}, :name)
+        unless Code.ensure_loaded?(client), do: warn_of_typo(key)
         {config, key}
 
       _ ->
@@ -104,6 +143,15 @@ defmodule Quorate.Client do
   end
 
   def split(name), do: {default(name), name}
+
+  # This is not an error, because `{Cart, 17}` is a valid name on a node without the module `Cart`.
+  defp warn_of_typo({client, _} = key) do
+    Log.write(:warning, fn ->
+      "#{inspect(client)} is neither a client nor a module, so #{inspect(key)} is a name " <>
+        "at the default client. If you meant a client, check its spelling and start it first. " <>
+        "If you meant a name, write #{inspect({Quorate, key})} to avoid this warning"
+    end)
+  end
 
   defp default(key) do
     :persistent_term.get({Quorate, Quorate}, nil) || raise ArgumentError, not_running(key)
@@ -140,6 +188,62 @@ defmodule Quorate.Client do
       {:ok, status, body}
     end
   end
+
+  @doc """
+  Sends a write that must not be applied twice. Unlike `call/4`, tries the next server only if the
+  write was certainly not applied, and otherwise returns `{:error, {:unknown, why}}`.
+  """
+  def call_once(config, method, path, body, headers) do
+    deadline = System.monotonic_time(:millisecond) + config.timeout
+    request = {method, path, JSON.encode(body), headers}
+    call = %{config: config, request: request, deadline: deadline}
+    isolated(fn -> try_in_turn(call, Servers.list(config), "found no address of a server") end)
+  end
+
+  defp try_in_turn(%{config: config} = call, servers, why) do
+    cond do
+      # An attempt with almost no time would only turn a certain failure into an unknown outcome.
+      time_left(call) <= div(config.timeout, 10) ->
+        {:error, why}
+
+      servers == [] ->
+        Servers.refresh(config, @lookup_age_failing)
+        Process.sleep(min(pause(3), time_left(call)))
+        try_in_turn(call, Servers.list(config), why)
+
+      true ->
+        [server | others] = servers
+
+        with {outcome, why} <- try_once(call, server) do
+          Servers.avoid(config, server)
+          why = "#{Servers.describe(server)}: #{why}"
+
+          if outcome == :not_applied,
+            do: try_in_turn(call, others, why),
+            else: {:error, {:unknown, "#{why}. Read the name to see whether it was written"}}
+        end
+    end
+  end
+
+  defp try_once(%{request: {method, path, body, headers}} = call, server) do
+    timeout = max(time_left(call), 1)
+    path = with_timeout(path, timeout)
+    response = HTTP.request(call.config, server, method, path, body, timeout, headers)
+
+    case judge(response) do
+      {:ok, status, body, _standing} ->
+        Limiter.responded(call.config)
+        {:ok, status, body}
+
+      {:error, why} ->
+        {if(not_applied?(response), do: :not_applied, else: :unknown), why}
+    end
+  end
+
+  defp not_applied?({:ok, status, _, text}),
+    do: status in 400..499 or match?({:ok, %{"outcome" => "not_applied"}}, JSON.decode(text))
+
+  defp not_applied?({failure, _why}), do: failure == :not_sent
 
   @doc "Has a sure server looked for in the background, unless that was done a moment ago."
   def look_for_sure(config, server),
@@ -256,14 +360,16 @@ defmodule Quorate.Client do
 
   defp ask(%{config: config, request: {method, path, body}} = call, server) do
     {parent, timeout} = {self(), max(time_left(call), 1)}
-    # Shorter, so that the server's answer arrives in time.
-    server_timeout = div(timeout * 9, 10) |> max(1) |> min(@server_timeout_max)
-    path = "#{path}timeout_ms=#{server_timeout}"
+    path = with_timeout(path, timeout)
 
     spawn_link(fn ->
       send(parent, {server, judge(HTTP.request(config, server, method, path, body, timeout))})
     end)
   end
+
+  # The server gets less time, so that its response arrives before the deadline.
+  defp with_timeout(path, timeout),
+    do: "#{path}timeout_ms=#{div(timeout * 9, 10) |> max(1) |> min(@server_timeout_max)}"
 
   defp await(call, time) do
     receive do
@@ -278,6 +384,7 @@ defmodule Quorate.Client do
       {server, {:ok, status, body, standing}} ->
         Servers.prefer(call.config, server, call.mark)
         Servers.set_silent(call.config, server, false)
+        Limiter.responded(call.config)
         {:ok, status, body, %{server: server, standing: standing}}
     after
       min(time, time_left(call)) ->
@@ -320,7 +427,7 @@ defmodule Quorate.Client do
     end
   end
 
-  defp judge(error), do: error
+  defp judge({_failure, why}), do: {:error, why}
 
   @doc "Turns the result of a call that has not succeeded into `{:error, {kind, why}}`."
   def failure({:ok, _status, problem}), do: {:error, {:refused, describe(problem)}}
@@ -328,7 +435,8 @@ defmodule Quorate.Client do
   def failure({:error, why}) when is_binary(why), do: {:error, {:unavailable, why}}
   def failure({:error, {_, _}} = error), do: error
 
-  defp describe(%{"title" => title, "detail" => detail}), do: "#{title} (#{detail})"
-  defp describe(%{"title" => title}), do: title
-  defp describe(other), do: "unexpected answer: #{inspect(other)}"
+  @doc "Returns the text of an error response."
+  def describe(%{"title" => title, "detail" => detail}), do: "#{title} (#{detail})"
+  def describe(%{"title" => title}), do: title
+  def describe(other), do: "unexpected answer: #{inspect(other)}"
 end

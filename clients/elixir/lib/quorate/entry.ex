@@ -11,13 +11,19 @@ defmodule Quorate.Entry do
   # such keep-alive was sent. `former`: the leases before this one. `former_grants`: the tokens
   # before this one, each as `{lease, token}`. Both have the latest first.
   # `lost`: the name has ended for good. `records`: conflicts to acknowledge.
+  # `rejoin`: false for a membership that is lost like a name. `deferred`: the process has joined
+  # while no server responded. `rejection`: the last reason that was logged for not registering.
   defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
-              [meta: %{}, former: [], former_grants: [], lost: false, records: []]
+              [meta: %{}, former: [], former_grants: [], lost: false, records: []] ++
+              [rejoin: true, deferred: false, rejection: nil]
 
   @former_max 16
 
   @doc "Returns whether the key is `{:name, name}`, and not `{:member, group, member, pid}`."
   def name?(entry), do: elem(entry.key, 0) == :name
+
+  @doc "Returns whether the entry's process has to be stopped when the entry is lost."
+  def guarded?(entry), do: name?(entry) or not entry.rejoin
 
   @doc "Returns the present lease and the former ones."
   def leases(entry), do: List.wrap(entry.lease) ++ entry.former
@@ -40,7 +46,8 @@ defmodule Quorate.Entry do
 
   def with_token(entry, token) do
     <<digest::binary-size(8), _::binary>> = :crypto.hash(:sha256, token)
-    %{entry | token: token, digest: Base.encode16(digest, case: :lower)}
+    digest = Base.encode16(digest, case: :lower)
+    %{entry | token: token, digest: digest, deferred: false, rejection: nil}
   end
 
   @doc """
@@ -112,7 +119,9 @@ defmodule Quorate.Entry do
   end
 
   @doc "Returns the fields of the request that registers an entry."
-  def body(%{key: {:name, _}} = entry), do: %{owner: Owner.text(entry.pid), lease: entry.lease}
+  def body(%{key: {:name, _}} = entry),
+    do: %{owner: Owner.text(entry.pid), meta: entry.meta, lease: entry.lease}
+
   def body(entry), do: %{meta: entry.meta, lease: entry.lease}
 
   @doc "Returns `{:ok, owner}`: a pid, a string, or `nil`."
@@ -129,6 +138,7 @@ defmodule Quorate.Entry do
   twin has joined before the entry last did: it may be the dead predecessor of this process.
   """
   def twin?(_, %{key: {:name, _}}), do: {:ok, false}
+  def twin?(_, %{deferred: true}), do: {:ok, false}
 
   def twin?(config, entry) do
     case Client.call(config, "GET", path(entry.key) <> "?") do

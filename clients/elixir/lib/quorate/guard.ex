@@ -33,7 +33,7 @@ defmodule Quorate.Guard do
       name: entry.name
     }
 
-    guard = Map.merge(guard, %{workers: [], look_interval: @look_interval})
+    guard = Map.merge(guard, %{parent: nil, workers: [], look_interval: @look_interval})
     renewed = entry.renewed
     Process.spawn(fn -> run(guard, renewed) end, priority: :high)
   end
@@ -49,6 +49,12 @@ defmodule Quorate.Guard do
 
   @doc "Tells a guard the workers that its process has now, and has it look more often from now on."
   def follow(guard, process), do: send(guard, {:follow, tl(tree(process, [process.pid]))})
+
+  @doc """
+  Makes the guard send `{:stop_child, pid, reason}` to the caller instead of signalling the process,
+  because OTP runs `terminate/2` only for the parent's signal. The guard still does the killing.
+  """
+  def set_parent(guard), do: send(guard, {:parent, self()})
 
   @doc """
   Returns for how many ms a name is certainly held if no renewal comes through any more. A tenth of
@@ -71,6 +77,7 @@ defmodule Quorate.Guard do
       {:renew, sent} -> watch(guard, sent)
       {:stop, winner, why} -> lose(guard, renewed, winner, why)
       :dismiss -> :ok
+      {:parent, parent} -> watch(%{guard | parent: parent}, renewed)
       {:look, pause} -> guard |> look(pause) |> watch(renewed)
       {:seen, workers, pause} -> guard |> remember(workers, pause) |> watch(renewed)
       {:follow, workers} -> guard |> look_closely(workers) |> watch(renewed)
@@ -144,13 +151,30 @@ defmodule Quorate.Guard do
   def stop_tree(%{pid: pid, workers: workers, keeper: _, ttl: _} = guard, reason, time) do
     deadline = System.monotonic_time(:millisecond) + time
     pids = tree(guard, [pid | workers])
-    Process.exit(pid, reason)
+    backup = kill_after_caller(pids)
+
+    if guard[:parent],
+      do: send(guard.parent, {:stop_child, pid, reason}),
+      else: Process.exit(pid, reason)
 
     # A supervisor may have started new children meanwhile.
     pids = tree(guard, Enum.reject(pids, &ended?(&1, deadline)))
     Enum.each(pids, &Process.exit(&1, :kill))
     Enum.each(pids, &ended?(&1, deadline + time_to_stop(guard)))
+    Process.exit(backup, :kill)
     pids
+  end
+
+  # The caller may be killed while it waits, and no link leads to the workers of a dead child.
+  defp kill_after_caller(pids) do
+    caller = self()
+
+    kill = fn ->
+      Process.monitor(caller)
+      receive do: ({:DOWN, _, _, _, _} -> Enum.each(pids, &Process.exit(&1, :kill)))
+    end
+
+    Process.spawn(kill, priority: :high)
   end
 
   defp ended?(pid, deadline) do

@@ -3,11 +3,14 @@ defmodule Quorate.HTTP do
   # One connection for each request, which the server closes after its answer. OTP's httpc does not
   # fit: after a 503 it waits and repeats the request by itself.
 
-  @doc "Returns `{:ok, status, headers, text}`, or `{:error, why}` when the time is up."
-  def request(config, server, method, path, body, timeout) do
+  @doc """
+  Returns `{:ok, status, headers, text}`, `{:not_sent, why}` if there was no connection, or
+  `{:error, why}` if the server may have received the request.
+  """
+  def request(config, server, method, path, body, timeout, headers \\ []) do
     deadline = System.monotonic_time(:millisecond) + timeout
 
-    with {:ok, stream} <- open(config, server, method, path, body, timeout),
+    with {:ok, stream} <- open(config, server, method, path, body, timeout, headers),
          result = read(stream, deadline, []),
          close(stream),
          {:ok, text} <- result do
@@ -19,8 +22,8 @@ defmodule Quorate.HTTP do
         _ -> {:error, "the answer is not HTTP"}
       end
     else
-      {:error, :timeout} -> {:error, "no answer within #{timeout} ms"}
-      {:error, reason} -> {:error, "no connection: #{inspect(reason)}"}
+      {failure, :timeout} -> {failure, "no answer within #{timeout} ms"}
+      {failure, reason} -> {failure, "no connection: #{inspect(reason)}"}
     end
   end
 
@@ -33,7 +36,7 @@ defmodule Quorate.HTTP do
   end
 
   @doc "Sends a request. Its answer comes from the stream `{module, socket}` that this returns."
-  def open(config, server, method, path, body, timeout) do
+  def open(config, server, method, path, body, timeout, headers \\ []) do
     family = if tuple_size(server.address) == 8, do: :inet6, else: :inet
     options = [:binary, family, active: false, nodelay: true, send_timeout: timeout]
 
@@ -43,8 +46,9 @@ defmodule Quorate.HTTP do
     request = [
       [method, " /v1/", to_string(config.mode), path, " HTTP/1.0\r\n"],
       ["host: ", server.authority, "\r\n"],
-      if(config.credential, do: ["authorization: Bearer ", config.credential, "\r\n"], else: []),
+      if(config.credential, do: ["authorization: Bearer ", config.credential.(), "\r\n"], else: []),
       if(config.cluster_id, do: ["quorate-cluster-id: ", config.cluster_id, "\r\n"], else: []),
+      Enum.map(headers, &[&1, "\r\n"]),
       ["content-length: ", to_string(byte_size(body)), "\r\n\r\n", body]
     ]
 
@@ -55,6 +59,8 @@ defmodule Quorate.HTTP do
       else
         :ok -> {:ok, {module, socket}}
       end
+    else
+      {:error, reason} -> {:not_sent, reason}
     end
   end
 
@@ -64,9 +70,14 @@ defmodule Quorate.HTTP do
 
   def close({module, socket}), do: module.close(socket)
 
-  defp ssl(config, %{name: nil}), do: config.ssl
+  defp ssl(config, %{name: nil}), do: config.ssl.()
 
   # The connection goes to an address, but the certificate has to be for the name.
   defp ssl(config, %{name: name}),
-    do: Keyword.put_new(config.ssl, :server_name_indication, :string.trim(name, :trailing, ~c"."))
+    do:
+      Keyword.put_new(
+        config.ssl.(),
+        :server_name_indication,
+        :string.trim(name, :trailing, ~c".")
+      )
 end

@@ -5,9 +5,10 @@ defmodule Quorate.Keeper do
   # nothing here. Each name has a `Quorate.Guard`, which stops its process.
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Client, Entry, Guard, Log, Recovery, Release, Renewal}
+  alias Quorate.{Client, Clock, Entry, Guard, Limiter, Log, Recovery, Release, Renewal}
 
   def start_link(options) do
+    options = Client.hide_secrets(options)
     GenServer.start_link(__MODULE__, options, name: Keyword.get(options, :name, Quorate))
   end
 
@@ -16,6 +17,15 @@ defmodule Quorate.Keeper do
   or an error if the registration has taken so long that the name is not certain any more.
   """
   def keep(client, entry), do: GenServer.call(client, {:keep, entry})
+
+  @doc "Keeps a membership that no server has confirmed, and joins in the background."
+  def defer(client, entry), do: GenServer.call(client, {:defer, entry})
+
+  @doc "Returns whether a deferred join is still waiting for a server."
+  def deferring?(client), do: GenServer.call(client, :deferring?)
+
+  @doc "Records a meta that was written. Returns `:stale` if the fencing token has changed since."
+  def set_meta(client, entry), do: GenServer.call(client, {:set_meta, entry})
 
   @doc "Returns the entry with this key, or `nil`."
   def find(client, key), do: GenServer.call(client, {:find, key})
@@ -35,21 +45,25 @@ defmodule Quorate.Keeper do
   @doc "Returns whether an entry has a token, under a lease that was renewed in time."
   def valid?(config, entry), do: entry.token != nil and Guard.remaining(config, entry.renewed) > 0
 
-  # Only a name in `cp` ends with its lease.
+  # Only a guarded entry in `cp` ends with its lease.
   defp kept?(config, entry) do
-    if config.mode == :cp and Entry.name?(entry), do: valid?(config, entry), else: not entry.lost
+    if config.mode == :cp and Entry.guarded?(entry),
+      do: valid?(config, entry),
+      else: not entry.lost
   end
 
   @impl true
   def init(options) do
     Process.flag(:trap_exit, true)
-    config = Client.publish(options)
+    {:ok, limiter} = Limiter.start_link()
+    config = Client.publish(options, limiter)
     send(self(), :renew)
     # `monitors`: the key of each entry's monitor. `releaser`: the task that releases entries.
     # `released`: entries for the next releaser. `failing`: the last renewal has failed.
     state = %{config: config, entries: %{}, monitors: %{}, releaser: nil, released: []}
     # `recovery`: the task that registers entries again. `missing`: keys for the next recovery.
-    {:ok, Map.merge(state, %{failing: false, recovery: nil, missing: MapSet.new()})}
+    recovery = %{failing: false, deferring: false, recovery: nil, missing: MapSet.new()}
+    {:ok, Map.merge(state, recovery)}
   end
 
   @impl true
@@ -72,6 +86,22 @@ defmodule Quorate.Keeper do
 
       true ->
         {:reply, :ok, state |> drop(Entry.except(known, entry)) |> add(entry)}
+    end
+  end
+
+  def handle_call({:defer, %{key: key} = entry}, _from, state) do
+    state = if state.entries[key], do: state, else: add(state, %{entry | renewed: Clock.now()})
+    entry = %{Entry.with_token(state.entries[key], nil) | meta: entry.meta, deferred: true}
+    {:reply, :ok, %{state | deferring: true} |> miss(entry) |> start_recovery()}
+  end
+
+  def handle_call(:deferring?, _from, state),
+    do: {:reply, state.deferring and state.recovery != nil, state}
+
+  def handle_call({:set_meta, %{token: token} = entry}, _from, state) do
+    case state.entries[entry.key] do
+      %{token: ^token} = known -> {:reply, :ok, put(state, %{known | meta: entry.meta})}
+      _ -> {:reply, :stale, state}
     end
   end
 
@@ -115,6 +145,7 @@ defmodule Quorate.Keeper do
   end
 
   def handle_info({:outcomes, outcomes}, state) do
+    state = %{state | deferring: false}
     {:noreply, outcomes |> Enum.reduce(state, &learn/2) |> start_recovery()}
   end
 
@@ -128,6 +159,9 @@ defmodule Quorate.Keeper do
   def handle_info({:EXIT, pid, _}, %{releaser: pid} = state) do
     {:noreply, start_releaser(%{state | releaser: nil})}
   end
+
+  def handle_info({:EXIT, pid, reason}, %{config: %{limiter: pid}} = state),
+    do: {:stop, reason, state}
 
   def handle_info({:EXIT, _renewal, _}, state), do: {:noreply, state}
 
@@ -189,7 +223,8 @@ defmodule Quorate.Keeper do
   # Takes in an outcome of a renewal or recovery, unless the entry has ended or changed meanwhile.
   defp learn({asked, outcome}, state) do
     entry = state.entries[asked.key]
-    fields = [:pid, :lease, :token, :meta]
+    # Only a recovery writes the meta. A renewal has to count however often the meta changes.
+    fields = if asked.token, do: [:pid, :lease, :token], else: [:pid, :lease, :token, :meta]
 
     if entry && kept?(state.config, entry) && Map.take(entry, fields) == Map.take(asked, fields),
       do: learn(state, entry, outcome),
@@ -203,8 +238,22 @@ defmodule Quorate.Keeper do
   end
 
   defp learn(state, entry, {:changed, new}) do
-    entry = Map.merge(entry, Map.take(new, [:lease, :former, :token, :former_grants, :digest]))
-    learn(state, entry, {:renewed, new.renewed})
+    if entry.deferred and new.token != nil,
+      do: Log.write(:info, fn -> "#{inspect(entry.pid)} has joined #{inspect(entry.name)}" end)
+
+    fields = [:lease, :former, :token, :former_grants, :digest, :deferred, :rejection]
+    learn(state, Map.merge(entry, Map.take(new, fields)), {:renewed, new.renewed})
+  end
+
+  defp learn(state, entry, {:rejected, new, why}) do
+    if why != entry.rejection do
+      Log.write(:error, fn ->
+        "#{inspect(entry.pid)} is not listed under #{inspect(entry.name)}, because the registry " <>
+          "rejects the entry: #{why}. The client tries again at each renewal"
+      end)
+    end
+
+    learn(state, entry, {:changed, %{new | rejection: why}})
   end
 
   defp learn(state, entry, {:missing, new}) do
@@ -235,7 +284,7 @@ defmodule Quorate.Keeper do
   defp discard(state, _, _), do: state
 
   defp add(state, entry) do
-    guard = if Entry.name?(entry), do: Guard.start(state.config, entry)
+    guard = if Entry.guarded?(entry), do: Guard.start(state.config, entry)
     monitor = Process.monitor(guard || entry.pid)
     state = %{state | monitors: Map.put(state.monitors, monitor, entry.key)}
     put(state, %{entry | guard: guard, monitor: monitor})

@@ -14,8 +14,8 @@ defmodule Quorate.Recovery do
   @batch_bytes 512 * 1024
 
   @doc """
-  Sends the keeper outcomes as `Quorate.Renewal.run/3` does. Exits as soon as no server answers:
-  some entries may have ended by the time one does.
+  Sends the keeper outcomes as `Quorate.Renewal.run/3` does, or `{:rejected, entry, why}`. Exits as
+  soon as no server responds: some entries may have ended by the time one does.
   """
   def run(config, entries, keeper) do
     for entries <- entries |> Enum.sort_by(&(not Entry.name?(&1))) |> batches() do
@@ -24,7 +24,7 @@ defmodule Quorate.Recovery do
       prepared =
         entries
         |> Task.async_stream(&{&1, prepare(config, &1)}, options)
-        |> Enum.flat_map(fn {:ok, result} -> ready(result) end)
+        |> Enum.flat_map(fn {:ok, result} -> ready(result, keeper) end)
 
       {asked, leased} = Enum.unzip(prepared)
       outcomes = Enum.zip(asked, register(config, Enum.map(leased, &{&1, nil})))
@@ -63,22 +63,20 @@ defmodule Quorate.Recovery do
     with {:ok, false} <- Entry.twin?(config, entry), do: Entry.with_lease(config, entry)
   end
 
-  defp ready({asked, {:ok, %Entry{} = entry}}), do: [{asked, entry}]
-  defp ready({_, {:error, {:unavailable, _}}}), do: exit({:shutdown, :unavailable})
-  defp ready(_twin_or_refused), do: []
+  defp ready({asked, {:ok, %Entry{} = entry}}, _), do: [{asked, entry}]
+  defp ready({_, {:ok, _has_twin}}, _), do: []
+  defp ready({_, {:error, {:unavailable, _}}}, _), do: exit({:shutdown, :unavailable})
+
+  defp ready({asked, {:error, {:refused, why}}}, keeper) do
+    send(keeper, {:outcomes, [{asked, {:rejected, asked, why}}]})
+    []
+  end
 
   # Takes entries, each with the token that it replaces or `nil`, and returns their outcomes.
   defp register(_, []), do: []
 
   defp register(config, claims) do
-    results =
-      case Client.call(config, "POST", "/batch?", %{commands: Enum.map(claims, &command/1)}) do
-        {:ok, 200, %{"results" => results}} -> results
-        {:error, _} -> Enum.map(claims, fn _ -> :error end)
-        {:ok, _, problem} -> Enum.map(claims, fn _ -> problem end)
-      end
-
-    outcomes = Enum.zip_with(claims, results, &judge/2)
+    outcomes = Enum.zip_with(claims, send_batch(config, claims), &judge/2)
     handovers = register(config, for({:hand_over, claim} <- outcomes, do: claim))
 
     {outcomes, []} =
@@ -88,6 +86,24 @@ defmodule Quorate.Recovery do
       end)
 
     outcomes
+  end
+
+  defp send_batch(config, claims) do
+    case Client.call(config, "POST", "/batch?", %{commands: Enum.map(claims, &command/1)}) do
+      {:ok, 200, %{"results" => results}} ->
+        results
+
+      # No server has checked a deferred join yet, and one invalid command fails the whole batch.
+      {:ok, status, _} when status in [400, 403, 413, 422] and length(claims) > 1 ->
+        {first, second} = Enum.split(claims, div(length(claims), 2))
+        send_batch(config, first) ++ send_batch(config, second)
+
+      {:ok, _, problem} ->
+        Enum.map(claims, fn _ -> problem end)
+
+      {:error, _} ->
+        Enum.map(claims, fn _ -> :error end)
+    end
   end
 
   defp command({%{key: {:member, group, member, _}} = entry, nil}),
@@ -117,5 +133,5 @@ defmodule Quorate.Recovery do
   # No server has answered. The batch may have been applied, so the entry keeps its new lease.
   defp judge({entry, _}, :error), do: {:missing, entry}
   # The next renewal tries again.
-  defp judge({entry, _}, _refused), do: {:changed, entry}
+  defp judge({entry, _}, problem), do: {:rejected, entry, Client.describe(problem)}
 end

@@ -11,7 +11,7 @@ defmodule Quorate.Release do
   # - A server that lets one request time out gets no further ones of that release. Later releases
   #   do not wait for it until it answers again.
 
-  alias Quorate.{Client, Entry, HTTP, JSON, Servers}
+  alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Servers}
 
   @stream [max_concurrency: 16, ordered: false, timeout: :infinity]
   # The most releases that are under way to silent servers. Each keeps its connections.
@@ -104,9 +104,11 @@ defmodule Quorate.Release do
       {:ok, status, _, _} ->
         Servers.set_silent(config, server, false)
         # 421 comes from a server of another cluster, which has not released anything.
-        if status in [421, 429] or status >= 500, do: throw(:busy), else: status
+        if status in [421, 429] or status >= 500, do: throw(:busy)
+        Limiter.responded(config)
+        status
 
-      {:error, _} ->
+      {_failure, _why} ->
         if now() - sent >= config.timeout, do: Servers.set_silent(config, server, true)
         throw(:unreachable)
     end

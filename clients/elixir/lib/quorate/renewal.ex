@@ -71,7 +71,7 @@ defmodule Quorate.Renewal do
 
     differing
     |> Enum.shuffle()
-    |> Enum.sort_by(fn {entry, _} -> not Entry.name?(entry) end)
+    |> Enum.sort_by(fn {entry, _} -> not Entry.guarded?(entry) end)
     |> Stream.take_while(fn _ -> Clock.since(answered) < interval(config) end)
     |> Task.async_stream(
       fn {entry, {:differs, sent}} ->
@@ -89,7 +89,7 @@ defmodule Quorate.Renewal do
     do: conflict(entry, result) || {:differs, sent}
 
   defp judge(config, entry, _lease_is_gone, _sent) do
-    if config.mode == :cp and Entry.name?(entry),
+    if config.mode == :cp and Entry.guarded?(entry),
       do: {:lost, nil, []},
       else: {:missing, Entry.without_lease(entry)}
   end
@@ -110,7 +110,7 @@ defmodule Quorate.Renewal do
           !result["ended"] and !result["unconfirmed"] ->
             {:changed, %{entry | digest: digest}}
 
-          result["ended"] && Entry.name?(entry) ->
+          result["ended"] && Entry.guarded?(entry) ->
             conflict(entry, result) || {:lost, winner(config, entry), []}
 
           true ->
@@ -121,6 +121,8 @@ defmodule Quorate.Renewal do
         nil
     end
   end
+
+  defp winner(_config, %{key: {:member, _, _, _}}), do: nil
 
   defp winner(config, %{key: {:name, name}}) do
     case Entry.owner(%{config | timeout: min(div(config.ttl, 10), @winner_timeout)}, name) do

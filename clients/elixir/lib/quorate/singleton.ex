@@ -12,8 +12,10 @@ defmodule Quorate.Singleton do
   `GenServer.start_link/3` or `Supervisor.start_link/3`. With `child: {Scheduler, interval: 5}` it
   gets `:interval` as well.
 
-  If the process loses its name, `Quorate.Singleton` waits for the name again. If the process ends
-  for any other reason, `Quorate.Singleton` ends with the same one, and its supervisor decides.
+  If the process loses its name, `Quorate.Singleton` stops it as its parent, and waits for the name
+  again. A process that traps exits runs `terminate/2`, and has a tenth of the `:ttl` for that (5 s
+  at most). If the process ends for any other reason, `Quorate.Singleton` ends with the same one,
+  and its supervisor decides.
 
   While it waits, it logs why: who has the name, or why no server answers. Those that wait are not
   served in order: whoever asks first after the name is free gets it.
@@ -53,7 +55,7 @@ defmodule Quorate.Singleton do
 
     child = Supervisor.child_spec({module, [name: {:via, Quorate, name}] ++ arguments}, [])
     {config, _, text} = Quorate.split(name)
-    {:ok, watcher} = Watcher.start_link(config, :owner, name, text, @owner_timeout)
+    {:ok, watcher} = Watcher.start_link(config, :owner, name, text, hold_max: @owner_timeout)
 
     # `guard`: the child's guard. `logged`: the last reason to wait that was logged.
     state = %{name: name, mode: config.mode, start: child.start, watcher: watcher}
@@ -95,6 +97,7 @@ defmodule Quorate.Singleton do
     case Keeper.find(config.name, {:name, text}) do
       %{pid: ^pid, guard: guard} ->
         Process.monitor(guard)
+        Guard.set_parent(guard)
         Guard.follow(guard, child(state))
         {:noreply, %{state | guard: guard}}
 
@@ -158,6 +161,11 @@ defmodule Quorate.Singleton do
   def handle_info({:EXIT, pid, reason}, %{watcher: pid} = state), do: {:stop, reason, state}
   # A process that did not get the name.
   def handle_info({:EXIT, _, _}, state), do: {:noreply, state}
+
+  def handle_info({:stop_child, pid, reason}, state) do
+    Process.exit(pid, reason)
+    {:noreply, state}
+  end
 
   def handle_info({:quorate, :owner, _, owner}, state) do
     state = %{state | owner: owner}

@@ -1,13 +1,13 @@
 defmodule Quorate.View do
   @moduledoc false
-  # The owner of a name or the members of a group, from the events of one stream after another.
+  # A copy of the watched names and groups, from the events of one stream after another.
   #
   # - Nothing is reported from a stream before its state is complete, and then only the difference.
   # - An unsure server may lack live entries: it is cut off, or all servers have restarted. So an
   #   entry that it lacks, or whose lease has expired there, stays until a server is sure.
 
-  # `shown`: what the server shows. `missing`: what is held back. Both map a name to its owner, or a
-  # member to its meta.
+  # `shown`: what the server shows. `missing`: what is held back. Both map a name, or
+  # `{group, member}`, to its entry.
   defstruct shown: %{}, missing: %{}, synced: false, unsure: false
 
   @doc "Returns the view for a new stream."
@@ -49,6 +49,6 @@ defmodule Quorate.View do
 
   defp change(_, view), do: view
 
-  defp pair(%{"member" => member, "meta" => meta}), do: {member, meta}
-  defp pair(%{"name" => name, "owner" => owner}), do: {name, owner}
+  defp pair(%{"group" => group, "member" => member} = entry), do: {{group, member}, entry}
+  defp pair(%{"name" => name} = entry), do: {name, entry}
 end

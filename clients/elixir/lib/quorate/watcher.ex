@@ -5,19 +5,43 @@ defmodule Quorate.Watcher do
   # right after the cluster was restored or built anew, too.
 
   use GenServer
-  alias Quorate.{Client, Entry, HTTP, JSON, Log, Owner, Servers, View}
+  alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Log, Name, Owner, Record, Servers, View}
 
   # The server sends something every 5 s.
   @quiet_max 12_000
   @unsure_interval 250
 
   @doc """
-  Starts a watcher that ends with the calling process. It holds back for `hold_max` ms at most that
-  an entry is missing at an unsure server.
+  Starts a watcher that ends with the calling process. `target` is the text of a name or group, or
+  the filters of `:entries`. The option `:hold_max` limits for how many ms the watcher holds back
+  that an entry is missing at an unsure server. `:active` is that of `Quorate.watch/3`.
   """
-  def start_link(config, subject, key, name, hold_max \\ :infinity) do
-    state = %{config: config, subject: subject, key: key, name: name, hold_max: hold_max}
-    GenServer.start_link(__MODULE__, Map.put(state, :receiver, self()))
+  def start_link(config, subject, key, target, options \\ []) do
+    GenServer.start_link(__MODULE__, %{
+      config: config,
+      subject: subject,
+      key: key,
+      filters: filters(subject, target),
+      hold_max: Keyword.get(options, :hold_max, :infinity),
+      active: Keyword.get(options, :active, true),
+      receiver: self()
+    })
+  end
+
+  @doc "Lets a watcher with `active: :once` send one more message."
+  def next(watcher), do: GenServer.cast(watcher, :next)
+
+  defp filters(:owner, name), do: [name: name]
+  defp filters(:members, group), do: [group: group]
+
+  defp filters(:entries, [_ | _] = filters) do
+    for {kind, term} <- Keyword.validate!(filters, [:name, :name_prefix, :group]),
+        do: {kind, if(kind == :name_prefix, do: term, else: Name.text(term))}
+  end
+
+  defp filters(:entries, other) do
+    raise ArgumentError,
+          ~s(Quorate: :entries takes filters such as [name: "settings"], not #{inspect(other)})
   end
 
   @impl true
@@ -26,34 +50,43 @@ defmodule Quorate.Watcher do
     Process.monitor(state.receiver)
     # `deadline`: when the stream counts as dead. `held_since`: since when entries are held back.
     stream = %{server: nil, stream: nil, buffer: "", deadline: nil, failing: false}
-    view = %{view: %View{}, held_since: nil, last_sent: :nothing}
-    {:ok, state |> Map.merge(stream) |> Map.merge(view), 0}
+    # `newest`: the entries of the last complete view, which outlast a broken stream.
+    view = %{view: %View{}, held_since: nil, newest: nil, last_sent: :nothing}
+    send(self(), :open)
+    {:ok, state |> Map.merge(stream) |> Map.merge(view)}
+  end
+
+  defp open(%{config: config} = state) do
+    case Limiter.run(config, fn -> probe(config, state.filters) end) do
+      {:ok, server} ->
+        state = %{state | server: server, failing: false, deadline: now() + config.timeout}
+        path = "/watch?initial=true&" <> URI.encode_query(state.filters, :rfc3986)
+
+        case HTTP.open(config, server, "GET", path, "", config.timeout) do
+          {:ok, stream} -> listen(%{state | stream: stream})
+          {_failure, _why} -> fail_over(state)
+        end
+
+      error ->
+        failed(state, error)
+    end
   end
 
   # A read finds a server that works, and says why if this client may not watch.
-  defp open(%{config: config} = state) do
-    name = Entry.encode(state.name)
-
-    {read, filter} =
-      if state.subject == :owner,
-        do: {"/names/#{name}?", "name"},
-        else: {"/groups/#{name}/members?limit=1&", "group"}
-
-    case Client.request(config, "GET", read) do
+  defp probe(config, [{kind, text} | others]) do
+    case Client.request(config, "GET", probe_path(kind, Entry.encode(text))) do
       {:ok, status, body, from}
       when status == 200 or :erlang.map_get("code", body) == "not_found" ->
-        state = %{state | server: from.server, failing: false, deadline: now() + config.timeout}
-        path = "/watch?initial=true&#{filter}=#{name}"
-
-        case HTTP.open(config, from.server, "GET", path, "", config.timeout) do
-          {:ok, stream} -> listen(%{state | stream: stream})
-          {:error, _} -> fail_over(state)
-        end
+        if others == [], do: {:ok, from.server}, else: probe(config, others)
 
       other ->
-        failed(state, Client.failure(other))
+        Client.failure(other)
     end
   end
+
+  defp probe_path(:name, name), do: "/names/#{name}?"
+  defp probe_path(:name_prefix, prefix), do: "/names?prefix=#{prefix}&limit=1&"
+  defp probe_path(:group, group), do: "/groups/#{group}/members?limit=1&"
 
   defp failed(state, {:error, {:refused, why}}), do: {:stop, {:quorate, :refused, why}, state}
 
@@ -66,6 +99,8 @@ defmodule Quorate.Watcher do
 
   defp listen(state),
     do: if(HTTP.listen(state.stream) == :ok, do: wait(state), else: fail_over(state))
+
+  defp wait(%{stream: nil} = state), do: {:noreply, state}
 
   # At an unsure server, the watcher follows its client, and has it look for a sure one.
   defp wait(%{config: config} = state) do
@@ -95,12 +130,16 @@ defmodule Quorate.Watcher do
   defp reopen(state) do
     if state.stream, do: HTTP.close(state.stream)
     state = %{state | stream: nil, buffer: "", view: View.restart(state.view), held_since: nil}
-    {:noreply, state, :rand.uniform(500)}
+    Process.send_after(self(), :open, :rand.uniform(500))
+    {:noreply, state}
   end
 
   @impl true
+  def handle_cast(:next, state), do: wait(deliver(%{state | active: state.active || :once}))
+
+  @impl true
   def handle_info({:DOWN, _, :process, _, _}, state), do: {:stop, :normal, state}
-  def handle_info(:timeout, %{stream: nil} = state), do: open(state)
+  def handle_info(:open, state), do: open(state)
 
   def handle_info(:timeout, state),
     do: wait(if(hold_ended?(state), do: report(state), else: state))
@@ -121,7 +160,6 @@ defmodule Quorate.Watcher do
     do: fail_over(state)
 
   # The rest of an old stream.
-  def handle_info(_, %{stream: nil} = state), do: reopen(state)
   def handle_info(_, state), do: wait(state)
 
   # Returns the complete events, each with its name and data, and the rest of the text. HTTP headers
@@ -154,22 +192,33 @@ defmodule Quorate.Watcher do
 
   defp report(state) do
     view = if hold_ended?(state), do: View.drop_missing(state.view), else: state.view
-    value = value(state.subject, View.entries(view))
-
-    if value !== state.last_sent,
-      do: send(state.receiver, {:quorate, state.subject, state.key, value})
-
     held_since = if view.missing != %{}, do: state.held_since || now()
-    %{state | view: view, last_sent: value, held_since: held_since}
+    deliver(%{state | view: view, newest: View.entries(view), held_since: held_since})
+  end
+
+  defp deliver(state) when state.active == false or state.newest == nil, do: state
+
+  defp deliver(state) do
+    value = value(state, for({_, entry} <- Enum.sort(state.newest), do: entry))
+
+    if value === state.last_sent do
+      state
+    else
+      send(state.receiver, {:quorate, state.subject, state.key, value})
+      %{state | last_sent: value, active: state.active != :once}
+    end
   end
 
   defp hold_ended?(%{held_since: since, hold_max: max}),
     do: since != nil and max != :infinity and now() - since >= max
 
-  defp value(:owner, entries), do: Enum.find_value(entries, &Owner.parse(elem(&1, 1)))
+  defp value(%{subject: :owner}, entries), do: Enum.find_value(entries, &Owner.parse(&1["owner"]))
 
-  defp value(:members, entries),
-    do: for({text, meta} <- Enum.sort(entries), member = Owner.parse(text), do: {member, meta})
+  defp value(%{subject: :members}, entries),
+    do: for(entry <- entries, member = Owner.parse(entry["member"]), do: {member, entry["meta"]})
+
+  defp value(%{subject: :entries, config: config}, entries),
+    do: Enum.map(entries, &Record.parse(config, &1))
 
   defp now, do: System.monotonic_time(:millisecond)
 end

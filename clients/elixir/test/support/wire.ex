@@ -1,14 +1,17 @@
 defmodule Wire do
   @moduledoc "A connection to a server that can be cut, so that nothing passes any more."
 
-  @doc "Options: `:ip` and `:port` to listen on; `:report_to` gets `{:request, text}`."
+  @doc """
+  Options: `:ip` and `:port` to listen on; `:report_to` gets `{:request, text}`; `:lose_response_to`
+  is a method whose requests reach the server, but whose responses are lost.
+  """
   def start_link(port, options \\ []) do
     ip = Keyword.get(options, :ip, {127, 0, 0, 1})
     listen = [:binary, active: false, ip: ip, backlog: 100]
     {:ok, listener} = :gen_tcp.listen(Keyword.get(options, :port, 0), listen)
     {:ok, here} = :inet.port(listener)
     cut = :atomics.new(1, [])
-    pid = spawn_link(fn -> accept(listener, port, cut, options[:report_to]) end)
+    pid = spawn_link(fn -> accept(listener, port, cut, options) end)
     :ok = :gen_tcp.controlling_process(listener, pid)
     {"http://127.0.0.1:#{here}", cut}
   end
@@ -23,27 +26,42 @@ defmodule Wire do
   def cut({_url, cut}), do: :atomics.put(cut, 1, 1)
   def heal({_url, cut}), do: :atomics.put(cut, 1, 0)
 
-  defp accept(listener, port, cut, report_to) do
+  defp accept(listener, port, cut, options) do
     {:ok, client} = :gen_tcp.accept(listener)
 
     case :gen_tcp.connect({127, 0, 0, 1}, port, [:binary, active: false]) do
       {:ok, server} ->
-        spawn_link(fn -> pump(client, server, cut, report_to) end)
-        spawn_link(fn -> pump(server, client, cut, nil) end)
+        spawn_link(fn -> relay(client, server, cut, options) end)
 
       {:error, _} ->
         :gen_tcp.close(client)
     end
 
-    accept(listener, port, cut, report_to)
+    accept(listener, port, cut, options)
   end
 
-  defp pump(from, to, cut, report_to) do
+  defp relay(client, server, cut, options) do
+    with {:ok, request} <- :gen_tcp.recv(client, 0) do
+      if options[:report_to], do: send(options[:report_to], {:request, request})
+      if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(server, request)
+
+      if String.starts_with?(request, List.wrap(options[:lose_response_to])) do
+        :gen_tcp.recv(server, 0)
+        :gen_tcp.close(client)
+      else
+        spawn_link(fn -> pump(server, client, cut) end)
+        pump(client, server, cut)
+      end
+    end
+
+    :gen_tcp.close(server)
+  end
+
+  defp pump(from, to, cut) do
     case :gen_tcp.recv(from, 0) do
       {:ok, data} ->
-        if report_to, do: send(report_to, {:request, data})
         if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(to, data)
-        pump(from, to, cut, nil)
+        pump(from, to, cut)
 
       {:error, _} ->
         :gen_tcp.close(to)

@@ -1,0 +1,43 @@
+defmodule Quorate.Meta do
+  @moduledoc false
+  # Converts a meta to terms that both JSON libraries encode in the same way. This runs in the
+  # caller, so that a mistake raises there, and not in a task that registers other entries too.
+
+  @doc "Returns the meta as plain JSON terms, or raises an `ArgumentError`."
+  def normalize!(meta) when is_map(meta) and not is_struct(meta), do: value(meta)
+
+  def normalize!(meta),
+    do: raise(ArgumentError, "Quorate: a meta has to be a plain map, not #{inspect(meta)}")
+
+  defp value(%type{} = time) when type in [DateTime, NaiveDateTime, Date, Time],
+    do: type.to_iso8601(time)
+
+  # The fields of a struct may be private, so they are not published without being asked for.
+  defp value(%_{} = struct) do
+    if String.Chars.impl_for(struct),
+      do: value(to_string(struct)),
+      else: invalid(struct, "a list or a plain map, for example with Map.from_struct/1")
+  end
+
+  defp value(%{} = map), do: Map.new(map, fn {key, value} -> {key(key), value(value)} end)
+  defp value(list) when is_list(list), do: Enum.map(list, &value/1)
+  defp value(term) when is_atom(term) or is_number(term), do: term
+
+  defp value(text) when is_binary(text) do
+    if String.valid?(text),
+      do: text,
+      else: invalid(text, "UTF-8, for example with Base.encode64/1")
+  end
+
+  defp value(term), do: invalid(term, "a string, a list or a map")
+
+  defp key(key) when is_atom(key), do: Atom.to_string(key)
+  defp key(key) when is_binary(key) or is_number(key), do: value(to_string(key))
+  defp key(key), do: invalid(key, "a string")
+
+  defp invalid(term, wanted) do
+    raise ArgumentError,
+          "Quorate: a meta is stored as JSON, which cannot represent #{inspect(term)}. " <>
+            "Convert it to #{wanted}"
+  end
+end

@@ -1,0 +1,55 @@
+defmodule Quorate.Record do
+  @moduledoc false
+  # Reads and writes entries as the registry has them (`t:Quorate.entry/0`), with meta and revision.
+
+  alias Quorate.{Client, Entry}
+
+  @fields [:name, :owner, :group, :member, :meta, :lease, :token, :revision]
+
+  @doc "Converts an entry from its JSON form."
+  def parse(config, json) do
+    entry = for field <- @fields, Map.has_key?(json, "#{field}"), do: {field, json["#{field}"]}
+    entry |> Map.new() |> Map.update!(:token, &token(config, &1))
+  end
+
+  @doc "Converts a fencing token, so that those of `cp` compare as numbers."
+  def token(%{mode: :cp}, text), do: String.to_integer(text)
+  def token(%{mode: :ap}, text), do: text
+
+  @doc "Returns `{:ok, entry}`, or `{:ok, nil}` if the name is free."
+  def get(config, name) do
+    case Client.call(config, "GET", Entry.path({:name, name}) <> "?") do
+      {:ok, 200, json} -> {:ok, parse(config, json)}
+      {:ok, 404, %{"code" => "not_found"}} -> {:ok, nil}
+      other -> Client.failure(other)
+    end
+  end
+
+  @doc "Writes a name without a lease. Returns `{:ok, entry}`, `:conflict` or an error."
+  def put(config, name, body, if_match) do
+    path = Entry.path({:name, name}) <> "?"
+
+    case Client.call_once(config, "PUT", path, body, condition(if_match)) do
+      {:ok, status, json} when status in [200, 201] -> {:ok, parse(config, json)}
+      {:ok, status, _} when status in [409, 412] -> :conflict
+      other -> Client.failure(other)
+    end
+  end
+
+  defp condition(nil), do: []
+  defp condition(:absent), do: ["if-none-match: *"]
+  defp condition(revision), do: [~s(if-match: "#{URI.encode(revision)}")]
+
+  @doc "Writes the meta of a held name. The fencing token keeps a lost name from coming back."
+  def put_meta(_config, %Entry{token: nil}), do: :missing
+
+  def put_meta(config, %Entry{} = entry) do
+    path = "#{Entry.path(entry.key)}?token=#{Entry.encode(entry.token)}&"
+
+    case Client.call_once(config, "PUT", path, Entry.body(entry), []) do
+      {:ok, 200, _} -> :written
+      {:ok, status, _} when status in [404, 410, 412] -> :missing
+      other -> Client.failure(other)
+    end
+  end
+end

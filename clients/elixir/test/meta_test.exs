@@ -1,0 +1,36 @@
+defmodule MetaTest do
+  use Case, async: true
+
+  test "times become strings, and what JSON cannot represent raises", %{name: name} do
+    group = {client(:cp), name}
+    Quorate.join(group, meta: %{1 => [~U[2026-01-02 03:04:05.6Z]], url: URI.parse("http://a/b")})
+    meta = %{"1" => ["2026-01-02T03:04:05.6Z"], "url" => "http://a/b"}
+    assert Quorate.members(group) == [{self(), meta}]
+
+    for term <- [{1, 2}, self(), MapSet.new(), <<255>>] do
+      assert_raise ArgumentError, ~r/Convert it/, fn -> Quorate.join(group, meta: %{a: term}) end
+    end
+  end
+
+  test "cp: setting a meta keeps the fencing token, and revives no lost name", %{name: name} do
+    key = {client(:cp), name}
+    assert Quorate.set_meta(key, %{}) == {:error, :not_owner}
+    {:ok, _} = Holder.start(key)
+    token = Quorate.token(key)
+    assert Quorate.set_meta(key, %{load: 3}) == :ok
+    assert %{token: ^token, meta: %{"load" => 3}} = Quorate.lookup(key)
+    Cluster.quorate(["unregister", name])
+    assert Quorate.set_meta(key, %{load: 4}) == {:error, :not_owner}
+    assert Quorate.lookup(key) == nil
+  end
+
+  test "ap: a name that is registered again keeps its meta", %{name: name} do
+    key = {client(:ap, endpoints: [Cluster.url(1)]), name}
+    {:ok, _} = Holder.start(key)
+    :ok = Quorate.set_meta(key, %{load: 3})
+    %{lease: lease} = Quorate.lookup(key)
+    Cluster.quorate(["lease", "revoke", lease], :ap)
+    until(fn -> Quorate.lookup(key)[:lease] not in [nil, lease] end)
+    assert Quorate.lookup(key).meta == %{"load" => 3}
+  end
+end
