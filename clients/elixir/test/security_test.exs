@@ -45,6 +45,13 @@ defmodule SecurityTest do
              catch_exit(Quorate.register_name({elem(key, 0), "other"}, self()))
 
     assert why =~ "may not write"
+    forbidden = {elem(key, 0), "other"}
+    assert {:quorate, :refused, _} = catch_exit(Quorate.Semaphore.run(forbidden, 2, & &1))
+    assert {:quorate, :refused, _} = catch_exit(Quorate.Config.update(forbidden, fn _ -> %{} end))
+    Process.flag(:trap_exit, true)
+    {:ok, pool} = Quorate.Shards.start_link(name: forbidden, count: 1, child: Reporter)
+    assert_receive {:EXIT, ^pool, {:quorate, :refused, _}}, 30_000
+
     key = {client(:cp, Keyword.put(options, :credential, "wrong")), "billing/worker"}
     assert {:quorate, :refused, why} = catch_exit(Quorate.owner(key))
     assert why =~ "valid token"

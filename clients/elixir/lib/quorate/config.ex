@@ -1,0 +1,156 @@
+defmodule Quorate.Config do
+  @moduledoc """
+  Shared configuration: a map that is stored as the meta of a name without a lease.
+
+      Quorate.Config.update("settings", &Map.put(&1, "batch", 50), default: %{})
+
+  For frequent reads, supervise a local copy with `{Quorate.Config, name: "settings", as: Settings}`
+  and call `Quorate.Config.current(Settings)`. Values are read back with string keys.
+  """
+
+  use GenServer
+  require Logger
+
+  @type value :: Quorate.meta() | nil
+
+  @backoff_max 500
+
+  @doc "Reads the value from the registry. Returns `nil` if there is none."
+  @spec get(Quorate.key()) :: value
+  def get(key), do: Quorate.lookup(key)[:meta]
+
+  @doc """
+  Replaces the value with `fun.(value)` by compare-and-set, and returns the new value. Needs `cp`.
+
+  After a conflict `fun` is called again, so it should have no side effects. At most one of its
+  results is written. If there is no value, `fun` gets the option `:default`, or `nil`.
+
+  Exits with `{:quorate, :unavailable, why}` if nothing was written within the option `:timeout`
+  (10,000 ms by default), and with `{:quorate, :unknown, why}` if the value may have been written.
+  """
+  @spec update(Quorate.key(), (value -> map), default: value, timeout: pos_integer) :: map
+  def update(key, fun, options \\ []) when is_function(fun, 1) do
+    options = options |> Keyword.validate!(default: nil, timeout: 10_000) |> Map.new()
+    client = Quorate.resolve(key)
+
+    if client.mode != :cp do
+      raise ArgumentError, "Quorate: compare-and-set is not atomic in ap; use mode: :cp to update"
+    end
+
+    # No write begins in the reserve, because a write that times out has an unknown outcome.
+    reserve = min(div(options.timeout, 4), client.timeout)
+    update = %{key: key, fun: fun, deadline: now() + options.timeout, reserve: reserve}
+    retry(Map.merge(options, update), 10)
+  end
+
+  defp retry(update, backoff) do
+    with {:retry, why} <- attempt(update) do
+      pause = :rand.uniform(backoff)
+
+      if time_left(update) - pause <= update.reserve do
+        why = "#{inspect(update.key)} was not updated within #{update.timeout} ms: #{why}"
+        exit({:quorate, :unavailable, why})
+      end
+
+      Process.sleep(pause)
+      retry(update, min(2 * backoff, @backoff_max))
+    end
+  end
+
+  defp attempt(%{key: key} = update) do
+    absent = %{owner: "config", meta: update.default, revision: :absent, lease: nil}
+    timeout = min(time_left(update), Quorate.resolve(key).timeout)
+    entry = Quorate.lookup(key, timeout: timeout) || absent
+
+    if entry.lease do
+      why = "#{entry.owner} holds #{inspect(key)} under a lease; store the value in another name"
+      exit({:quorate, :refused, why})
+    end
+
+    value = update.fun.(entry.meta)
+    timeout = time_left(update)
+
+    with true <- timeout > update.reserve,
+         options = [if_match: entry.revision, timeout: timeout],
+         {:ok, written} <- Quorate.put(key, entry.owner, value, options) do
+      written.meta
+    else
+      false -> {:retry, "too little time was left for the write; set a longer :timeout"}
+      {:error, :conflict} -> {:retry, "other writers kept changing it; try again"}
+    end
+  catch
+    :exit, {:quorate, :unavailable, why} ->
+      Logger.warning("Quorate: the update of #{inspect(key)} waits for a server: #{why}")
+      {:retry, why}
+  end
+
+  defp time_left(update), do: max(update.deadline - now(), 1)
+  defp now, do: System.monotonic_time(:millisecond)
+
+  @doc false
+  def child_spec(options), do: %{super(options) | id: {__MODULE__, options[:name]}}
+
+  @doc "Starts a local copy of the value of `:name`. The option `:as` names the copy's process."
+  @spec start_link(name: Quorate.key(), as: GenServer.name()) :: GenServer.on_start()
+  def start_link(options) do
+    options = Keyword.validate!(options, [:name, :as])
+    process = if options[:as], do: [name: options[:as]], else: []
+    GenServer.start_link(__MODULE__, Keyword.fetch!(options, :name), process)
+  end
+
+  @doc """
+  Returns the newest value of a copy, without a request, even during an outage. A copy that has
+  just started waits up to `timeout` ms for its first value.
+  """
+  @spec current(GenServer.server(), timeout) :: value
+  def current(copy, timeout \\ 5_000) do
+    case await_change(copy, :not_loaded, timeout) do
+      {:ok, value} -> value
+      {:error, :timeout} -> exit({:quorate, :unavailable, "no server has sent the value yet"})
+    end
+  end
+
+  @doc "Waits until the value of a copy differs from `known`, and returns the newest value."
+  @spec await_change(GenServer.server(), term, timeout) :: {:ok, value} | {:error, :timeout}
+  def await_change(copy, known, timeout \\ :infinity)
+      when timeout == :infinity or (is_integer(timeout) and timeout >= 0),
+      do: GenServer.call(copy, {:await, known, timeout}, :infinity)
+
+  @impl true
+  def init(key) do
+    %{client: client, name: name} = Quorate.resolve(key)
+    {:ok, _} = Quorate.watch(:entries, {client, name: name})
+    {:ok, %{value: :not_loaded, waiters: %{}}}
+  end
+
+  @impl true
+  def handle_call({:await, known, timeout}, {pid, _} = from, state) do
+    if state.value in [known, :not_loaded] do
+      monitor = Process.monitor(pid)
+      if timeout != :infinity, do: Process.send_after(self(), {:timeout, monitor}, timeout)
+      {:noreply, put_in(state.waiters[monitor], {from, known})}
+    else
+      {:reply, {:ok, state.value}, state}
+    end
+  end
+
+  @impl true
+  def handle_info({:quorate, :entries, _, entries}, state) do
+    value = List.first(entries)[:meta]
+    changed = for {monitor, {_, known}} <- state.waiters, known !== value, do: monitor
+    {:noreply, Enum.reduce(changed, %{state | value: value}, &reply(&2, &1, {:ok, value}))}
+  end
+
+  def handle_info({:timeout, monitor}, state),
+    do: {:noreply, reply(state, monitor, {:error, :timeout})}
+
+  def handle_info({:DOWN, monitor, _, _, _}, state),
+    do: {:noreply, %{state | waiters: Map.delete(state.waiters, monitor)}}
+
+  defp reply(state, monitor, result) do
+    Process.demonitor(monitor)
+    {waiter, state} = pop_in(state.waiters[monitor])
+    with {from, _} <- waiter, do: GenServer.reply(from, result)
+    state
+  end
+end

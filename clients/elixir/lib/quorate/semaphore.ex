@@ -1,0 +1,290 @@
+defmodule Quorate.Semaphore do
+  @moduledoc """
+  Lets at most `limit` functions run at a time across all nodes, in the order in which they asked.
+
+      {:ok, report} = Quorate.Semaphore.run("exports", 3, fn permit -> export(permit.token) end)
+
+  With a limit of 1 this is a fair lock, which also excludes a plain holder of the same name.
+  """
+
+  # Each place in the queue is a process of its own, the holder, and the function runs in a child of
+  # the holder. The client therefore stops the function by the deadline, but never the caller.
+
+  require Logger
+
+  @typedoc "A permit. `:token` is its fencing token, and the other fields are private."
+  @type permit :: %__MODULE__{token: pos_integer}
+  @derive {Inspect, only: [:name, :token]}
+  defstruct [:client, :name, :group, :limit, :member, :holder, :token]
+
+  @retry 1_000
+
+  @doc """
+  Waits for a permit, calls `fun` with it in a new process, and releases the permit. Returns:
+
+  - `{:ok, result}`. If `fun` raises, throws or exits, so does the caller.
+  - `{:error, :timeout}` if there was no permit within the option `:timeout`, in ms. The default is
+    `:infinity`, and 0 means one try.
+  - `{:error, {:lost, why}}` if the permit was lost, and `fun` was stopped like a named process.
+
+  Processes that `fun` has started with a link are stopped before the permit is released. If the
+  caller dies, it leaves the queue, or `fun` is stopped.
+
+  Exits with `{:quorate, :refused, why}` if a server rejects a request, if the semaphore is in use
+  with another limit, or if the limit is above 1 and somebody holds the name as a plain lock.
+  """
+  @spec run(Quorate.key(), pos_integer, (permit -> result), timeout: timeout) ::
+          {:ok, result} | {:error, :timeout | {:lost, String.t()}}
+        when result: term
+  def run(key, limit, fun, options \\ []) when is_function(fun, 1) do
+    [timeout: timeout] = Keyword.validate!(options, timeout: :infinity)
+    %{client: client, name: name} = settings = Quorate.resolve(key)
+
+    unless settings.mode == :cp and settings.text == name and is_integer(limit) and limit >= 1 do
+      raise ArgumentError,
+            "Quorate: a semaphore needs a client with mode: :cp, a valid string as its name " <>
+              "and a limit of at least 1, not " <>
+              inspect(mode: settings.mode, name: name, limit: limit)
+    end
+
+    # One try has to join, read the queue and perhaps register the name.
+    time = if timeout == 0, do: 3 * settings.timeout, else: timeout
+
+    acquire(%{
+      permit: %__MODULE__{client: client, name: name, group: name <> "/waiters", limit: limit},
+      fun: fun,
+      caller: self(),
+      one_try: timeout == 0,
+      deadline: if(time != :infinity, do: System.monotonic_time(:millisecond) + time),
+      stop_time: min(div(settings.ttl, 10), 5_000)
+    })
+  end
+
+  @doc "Returns whether a permit of this node is still held, without a request."
+  @spec held?(permit) :: boolean
+  def held?(%__MODULE__{} = permit) do
+    member_token(permit) != nil and
+      (permit.limit > 1 or Quorate.token({permit.client, permit.name}) == permit.token)
+  end
+
+  defp member_token(permit),
+    do: Quorate.member_token({permit.client, permit.group}, permit.member, permit.holder)
+
+  # The caller keeps the deadline, because the holder may be waiting for a response.
+  defp acquire(request) do
+    {:ok, holder} = Task.start(fn -> enqueue(request) end)
+    monitor = :erlang.monitor(:process, holder, alias: :demonitor)
+    send(holder, {:reply_to, monitor})
+
+    receive do
+      {^monitor, :acquired} ->
+        send(holder, :run)
+        reason = receive do: ({:DOWN, ^monitor, _, _, reason} -> reason)
+
+        receive do: ({^monitor, outcome} -> result({:shutdown, outcome})),
+                after: (0 -> result(reason))
+
+      {:DOWN, ^monitor, _, _, reason} ->
+        not_acquired(request, reason)
+    after
+      time_left(request) ->
+        send(holder, :cancel)
+        Process.demonitor(monitor, [:flush])
+        receive do: ({^monitor, :acquired} -> :ok), after: (0 -> :ok)
+        {:error, :timeout}
+    end
+  end
+
+  defp not_acquired(_, {:shutdown, :busy}), do: {:error, :timeout}
+  defp not_acquired(_, {:shutdown, {:refused, why}}), do: exit({:quorate, :refused, why})
+  defp not_acquired(request, :killed), do: not_acquired(request, {:shutdown, lost()})
+
+  defp not_acquired(request, {:shutdown, {kind, why}}) when kind in [:lost, :unavailable] do
+    if request.one_try, do: exit({:quorate, :unavailable, why})
+    log(:warning, request.permit, "will queue again: #{why}")
+    Process.sleep(min(:rand.uniform(@retry), time_left(request)))
+    if time_left(request) == 0, do: {:error, :timeout}, else: acquire(request)
+  end
+
+  defp not_acquired(_, reason), do: exit(reason)
+
+  defp result({:shutdown, {:returned, value}}), do: {:ok, value}
+  defp result({:shutdown, {:raised, kind, reason, stack}}), do: :erlang.raise(kind, reason, stack)
+  defp result({:shutdown, {kind, why}}) when kind in [:lost, :refused], do: {:error, {:lost, why}}
+  defp result(:killed), do: {:error, lost()}
+  defp result(reason), do: exit(reason)
+
+  defp time_left(%{deadline: nil}), do: :infinity
+  defp time_left(request), do: max(request.deadline - System.monotonic_time(:millisecond), 0)
+
+  # The functions below run in the holder, which reports its outcome as its exit reason.
+  defp enqueue(%{permit: %{client: client} = permit} = request) do
+    Process.flag(:trap_exit, true)
+    Process.monitor(request.caller)
+
+    reply_to =
+      receive do
+        {:reply_to, reply_to} -> reply_to
+        {:DOWN, _, _, _, _} -> exit(:shutdown)
+      end
+
+    member = "#{node()}/#{Base.encode16(:crypto.strong_rand_bytes(8), case: :lower)}"
+    meta = %{limit: permit.limit}
+    Quorate.join({client, permit.group}, member: member, meta: meta, rejoin: false)
+    filters = [group: permit.group, name: permit.name]
+    {:ok, watch} = Quorate.watch(:entries, {client, filters}, active: :once)
+
+    permit = %{permit | member: member, holder: self()}
+    state = %{permit: permit, reply_to: reply_to, watch: watch, entries: [], task: nil, why: nil}
+    loop(Map.merge(request, state))
+  catch
+    :exit, {:quorate, kind, why} -> exit({:shutdown, {kind, why}})
+  end
+
+  defp loop(%{task: task, watch: watch} = state) do
+    receive do
+      {:quorate, :entries, _, entries} ->
+        Quorate.watch_next(watch)
+        loop(check(%{state | entries: entries}))
+
+      :run ->
+        {:ok, task} = Task.start_link(fn -> work(state.fun, state.permit) end)
+        loop(%{state | task: task})
+
+      {:done, outcome} ->
+        # The result counts even if the permit expires during its release.
+        send(state.reply_to, {state.reply_to, outcome})
+        finish(state, :done)
+
+      :cancel ->
+        finish(state, :cancelled)
+
+      {:DOWN, _, _, _caller, _} ->
+        finish(state, :cancelled)
+
+      # The client releases the entries after it has stopped what the task has left behind.
+      {:EXIT, ^task, reason} ->
+        exit({:shutdown, {:raised, :exit, reason, []}})
+
+      {:EXIT, ^watch, {:quorate, :refused, why}} ->
+        finish(state, {:refused, why})
+
+      {:EXIT, _, _} ->
+        finish(state, lost())
+    after
+      @retry -> loop(check(state))
+    end
+  end
+
+  defp check(%{permit: %{token: nil} = permit} = state) do
+    token = member_token(permit) || finish(state, lost())
+    members = state.entries |> Enum.filter(& &1[:group]) |> Enum.sort_by(& &1.token)
+    {earlier, rest} = Enum.split_while(members, &(&1.token != token))
+
+    # A view that lacks our own join may lack earlier members, too.
+    case rest != [] && judge(permit, earlier, lock_owner(state)) do
+      false -> state
+      :granted when permit.limit == 1 -> claim_name(state)
+      :granted -> grant(state, token)
+      {:wait, why} -> wait(state, why)
+      {:refused, _} = outcome -> finish(state, outcome)
+    end
+  end
+
+  defp check(%{permit: permit} = state) do
+    owner = lock_owner(state)
+
+    cond do
+      permit.limit > 1 and owner != nil -> finish(state, {:lost, locked(permit, owner)})
+      not held?(permit) -> finish(state, lost())
+      true -> state
+    end
+  end
+
+  defp judge(%{limit: limit} = permit, earlier, owner) do
+    other = Enum.find(earlier, &(&1.meta["limit"] != limit))
+
+    cond do
+      other != nil and other == hd(earlier) ->
+        {:refused,
+         "#{other.member} uses #{inspect(permit.name)} with the limit " <>
+           "#{inspect(other.meta["limit"])}, not #{limit}; use the same limit everywhere"}
+
+      other != nil ->
+        {:wait, "#{other.member} has another limit, and has to leave first"}
+
+      owner != nil and limit > 1 ->
+        {:refused, locked(permit, owner)}
+
+      length(earlier) >= limit ->
+        {:wait, "all permits are taken"}
+
+      owner != nil ->
+        {:wait, "#{owner} holds the name"}
+
+      true ->
+        :granted
+    end
+  end
+
+  defp claim_name(%{permit: permit} = state) do
+    key = {permit.client, permit.name}
+
+    case Quorate.register_name(key, self()) do
+      :yes -> grant(state, Quorate.token(key) || finish(state, lost()))
+      :no -> wait(state, "somebody else holds the name")
+    end
+  catch
+    :exit, {:quorate, :unavailable, why} when not state.one_try -> wait(state, why)
+  end
+
+  defp grant(state, token) do
+    state = check(put_in(state.permit.token, token))
+    send(state.reply_to, {state.reply_to, :acquired})
+    state
+  end
+
+  defp wait(%{one_try: true} = state, _why), do: finish(state, :busy)
+
+  defp wait(state, why) do
+    if why != state.why, do: log(:info, state.permit, "waits: #{why}")
+    %{state | why: why}
+  end
+
+  defp work(fun, permit) do
+    outcome =
+      try do
+        {:returned, fun.(permit)}
+      catch
+        kind, reason -> {:raised, kind, reason, __STACKTRACE__}
+      end
+
+    # The task stays alive until it is stopped, so that its linked processes can still be found.
+    Process.flag(:trap_exit, false)
+    send(permit.holder, {:done, outcome})
+    Process.sleep(:infinity)
+  end
+
+  defp finish(%{permit: permit} = state, outcome) do
+    if state.task, do: Quorate.stop_child(state.task, :shutdown, state.stop_time)
+
+    # Releasing before the caller continues keeps its next try from queueing behind this one.
+    unless match?({:lost, _}, outcome) do
+      if permit.limit == 1 and permit.token != nil and held?(permit),
+        do: Quorate.unregister_name({permit.client, permit.name})
+
+      Quorate.leave({permit.client, permit.group}, permit.member)
+    end
+
+    exit({:shutdown, outcome})
+  end
+
+  defp lock_owner(state), do: Enum.find_value(state.entries, & &1[:owner])
+  defp lost, do: {:lost, "the entry was deleted, or its lease was not renewed in time"}
+
+  defp locked(permit, owner),
+    do: "#{owner} holds #{inspect(permit.name)} as a plain lock; give the semaphore another name"
+
+  defp log(level, permit, text),
+    do: Logger.log(level, "Quorate: a caller of the semaphore #{inspect(permit.name)} #{text}")
+end

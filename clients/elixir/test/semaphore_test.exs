@@ -1,0 +1,105 @@
+defmodule SemaphoreTest do
+  use Case, async: true
+  alias Quorate.Semaphore
+
+  # Starts a caller whose function ignores exit signals, and waits until it is in the queue.
+  defp enqueue(key, limit, id) do
+    test = self()
+    before = waiters(key)
+
+    work = fn permit ->
+      Process.flag(:trap_exit, true)
+      send(test, {:holds, id, self(), permit})
+      receive do: (:finish -> id)
+    end
+
+    task = Task.async(fn -> Semaphore.run(key, limit, work) end)
+    until(fn -> waiters(key) -- before != [] end)
+    task
+  end
+
+  defp waiters({client, name}),
+    do: for({member, _} <- Quorate.members({client, name <> "/waiters"}), do: member)
+
+  test "permits are limited and granted in order, and a timeout leaves the queue", %{name: name} do
+    key = {client(:cp), name}
+    [first, second | _] = for id <- 1..4, do: enqueue(key, 2, id)
+    assert_receive {:holds, 1, work, permit}, 30_000
+    assert_receive {:holds, 2, orphan, _}, 30_000
+
+    for timeout <- [0, 1, 100],
+        do: assert(Semaphore.run(key, 2, & &1, timeout: timeout) == {:error, :timeout})
+
+    until(fn -> length(waiters(key)) == 4 end)
+    refute_received _
+    assert Semaphore.held?(permit)
+    send(work, :finish)
+    assert Task.await(first) == {:ok, 1}
+    refute Semaphore.held?(permit)
+    assert_receive {:holds, id, _, next}, 30_000
+    assert id == 3 and next.token > permit.token
+
+    Task.shutdown(second, :brutal_kill)
+    assert_receive {:holds, 4, _, _}, 30_000
+    refute Process.alive?(orphan)
+  end
+
+  test "a limit of 1 waits for a plain lock, and has the name's fencing token", %{name: name} do
+    key = {client(:cp), name}
+    :yes = Quorate.register_name(key, self())
+    assert Semaphore.run(key, 1, & &1, timeout: 0) == {:error, :timeout}
+    task = enqueue(key, 1, :lock)
+    Quorate.unregister_name(key)
+    assert_receive {:holds, :lock, work, permit}, 30_000
+    assert Quorate.lookup(key).token == permit.token
+    send(work, :finish)
+    Task.await(task)
+
+    assert_raise RuntimeError, fn -> Semaphore.run(key, 1, fn _ -> raise "no" end, timeout: 0) end
+    assert Semaphore.run(key, 1, &Semaphore.held?/1, timeout: 0) == {:ok, true}
+  end
+
+  test "another limit, a plain lock and ap are errors", %{name: name} do
+    key = {client(:cp), name}
+    task = enqueue(key, 2, :first)
+    assert_receive {:holds, :first, _, permit}, 30_000
+    assert {:quorate, :refused, why} = catch_exit(Semaphore.run(key, 3, & &1))
+    assert why =~ "limit 2, not 3" and why =~ permit.member
+
+    {:ok, _} = Quorate.put(key, "lock", %{})
+    assert {:error, {:lost, "lock holds" <> _}} = Task.await(task)
+    assert {:quorate, :refused, "lock holds" <> _} = catch_exit(Semaphore.run(key, 2, & &1))
+    assert_raise ArgumentError, ~r/:cp/, fn -> Semaphore.run({client(:ap), name}, 2, & &1) end
+  end
+
+  test "a misconfigured member that is not the oldest only delays others", %{name: name} do
+    client = client(:cp)
+    group = {client, name <> "/waiters"}
+    for limit <- [3, 9], do: Quorate.join(group, member: "m#{limit}", meta: %{limit: limit})
+    assert Semaphore.run({client, name}, 3, & &1, timeout: 0) == {:error, :timeout}
+    Quorate.leave(group, "m9")
+    assert {:ok, _} = Semaphore.run({client, name}, 3, & &1, timeout: 0)
+  end
+
+  test "a removed holder is stopped, and a removed waiter queues again", %{name: name} do
+    key = {client(:cp), name}
+    [holder, _] = for id <- 1..2, do: enqueue(key, 1, id)
+    assert_receive {:holds, 1, work, permit}, 30_000
+    removed = (waiters(key) -- [permit.member]) ++ [permit.member]
+    for member <- removed, do: Cluster.quorate(["leave", name <> "/waiters", member])
+    assert {:error, {:lost, _}} = Task.await(holder, 30_000)
+    assert_receive {:holds, 2, _, next}, 30_000
+    refute Process.alive?(work) or next.member in removed
+  end
+
+  test "a holder whose client hangs is stopped before its permit moves on", %{name: name} do
+    hanging = client(:cp, ttl: 3_000)
+    other = client(:cp)
+    holder = enqueue({hanging, name}, 2, 1)
+    assert_receive {:holds, 1, work, _}, 30_000
+    :sys.suspend(hanging)
+    enqueue({other, name}, 2, 2)
+    assert Semaphore.run({other, name}, 2, fn _ -> Process.alive?(work) end) == {:ok, false}
+    assert {:error, {:lost, _}} = Task.await(holder)
+  end
+end
