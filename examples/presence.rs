@@ -8,7 +8,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate_client::{Client, Entry, Group, Mode, WatchUpdate};
+use quorate_client::{Client, Entry, Group, Mode};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -16,14 +16,11 @@ type Failure = Box<dyn Error + Send + Sync>;
 pub async fn be_there(client: Client, me: String, show: impl Fn(Vec<Entry>)) -> Result<(), Failure> {
     let room = Group::new(&client, "room-7")?;
     let membership = room.join(me.as_str(), r#"{"typing":false}"#, Duration::from_secs(10)).await?;
-    let mut watch = room.watch();
+    let mut members = room.local_copy();
     loop {
-        let seen = tokio::select! {
-            seen = watch.next() => seen?,
+        tokio::select! {
+            newest = members.changed() => show(newest?.to_vec()),
             _ = tokio::signal::ctrl_c() => break,
-        };
-        if let WatchUpdate::Synced | WatchUpdate::Change(_) = seen {
-            show(watch.entries().cloned().collect());
         }
     }
     membership.leave().await?;

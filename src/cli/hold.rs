@@ -88,11 +88,11 @@ pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
 
 /// Stays in a group until a signal comes.
 pub(super) async fn hold_membership(group: Group, member: Member, meta: Meta, ttl: Duration, format: Format) -> Exit {
-    let held = match group.join(&member, &meta, ttl).await {
+    let held = match group.try_join(&member, &meta, ttl).await {
         Ok(held) => held,
         Err(error) => return report(&error),
     };
-    print_held(held.entry(), format);
+    print_held(held.entry().expect("the member has joined"), format);
     stop_signal().await;
     exit(held.leave().await)
 }

@@ -1,4 +1,4 @@
-//! `quorate lock`: runs a command while a name is held, and no longer.
+//! `quorate lock`: runs a command while it holds a name or a permit, and no longer.
 //!
 //! Without keep-alives, the command and its descendants get SIGTERM when a fifth of the ttl is
 //! left. They get SIGKILL when the lease can no longer be relied on, before the registry gives the
@@ -11,15 +11,20 @@ use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_api::{Meta, Mode, Name, Owner, Refusal};
-use quorate_client::{BootInstant, Client, Election, Error, HeldEntry, LeaseLoss};
+use quorate_api::{Entry, Meta, Mode, Name, Owner, Page, Refusal};
+use quorate_client::{
+    BootInstant, Client, Election, Error, HeldEntryLoss, LeaseLoss, Permit, PermitLoss, RecipeError, Semaphore,
+    WaitReason,
+};
 use quorate_server::STDERR;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::sync::Notify;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::Exit;
 use super::connect::{Connect, UsageError, explain, explain_wait};
 use super::hold::{parse_ttl, reporting_client};
 use super::program::{self, ChildProgram, Deadline, ProgramEnd, SignalRelay};
+use super::run_check::parse_time;
 
 /// The share of the ttl that is left for the command when it gets SIGTERM.
 const STOP_SHARE: u32 = 5;
@@ -29,8 +34,10 @@ const EXTENSIONS: u32 = 50;
 #[derive(Args, Debug)]
 #[command(
     after_help = "Exit codes: those of the command (128 + N if signal N ended it). If quorate itself fails, standard error has a \
-    line that begins with \"quorate: \": 1 the name is taken (with --no-wait), 2 the name was lost and the command stopped, \
-    3 the name could not be registered or the guard process failed, 64 usage, 126 the command cannot be run, 127 there is no such command."
+    line that begins with \"quorate: \": 1 the name is taken (with --no-wait or --wait-timeout), \
+    2 the name was lost and the command stopped, \
+    3 the name could not be registered or the guard process failed, 64 usage, or the name is in use with another --limit, \
+    126 the command cannot be run, 127 there is no such command."
 )]
 pub(super) struct LockArgs {
     name: Name,
@@ -40,6 +47,12 @@ pub(super) struct LockArgs {
     /// How long the name stays taken if this program is killed or cut off
     #[arg(long, value_parser = parse_ttl, default_value = "10s")]
     ttl: Duration,
+    /// Run up to N commands at a time, and serve waiters in order (a semaphore; needs cp)
+    #[arg(long, short = 'n', value_name = "N", conflicts_with = "meta")]
+    limit: Option<usize>,
+    /// Give up after waiting this long, such as 30s [default: wait forever]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "no_wait")]
+    wait_timeout: Option<Duration>,
     /// Do not wait if the name is taken
     #[arg(long)]
     no_wait: bool,
@@ -59,7 +72,7 @@ pub(super) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
         Err(UsageError(why)) => return Ok(super::usage(&why).into()),
     };
     let mut signals = SignalRelay::start()?;
-    if args.connect.mode == Mode::Ap {
+    if args.connect.mode == Mode::Ap && args.limit.is_none() {
         STDERR.line("warning: in ap two commands can hold a name at once, even without a partition; use --mode cp");
     }
     let runtime = super::runtime()?;
@@ -75,26 +88,9 @@ async fn hold_and_run(
     client: &Client,
     signals: &mut SignalRelay,
 ) -> anyhow::Result<Result<ExitStatus, Exit>> {
-    let owner = args.owner.clone().unwrap_or_else(default_owner);
-    // The command has its token in its environment, and cannot be given another one.
-    let election = Election::new(client, &args.name, &owner)?.ttl(args.ttl).meta(args.meta.clone()).single_grant();
-    let mut holding = pin!(hold(&election, args.no_wait));
-    let held = loop {
-        tokio::select! {
-            biased;
-            Some(signal) = signals.next() => signal.take_default_action(),
-            held = &mut holding => break held,
-        }
-    };
-    let held = match held {
+    let held = match acquire(args, client, signals).await {
         Ok(held) => held,
-        Err(error) => {
-            let (why, exit) = match error.refusal() {
-                Some(Refusal::NameTaken { current }) => {
-                    (format!("{} is {}'s, token {}", args.name, current.holder_text(), current.token), Exit::No)
-                }
-                _ => explain(&error, ""),
-            };
+        Err((why, exit)) => {
             STDERR.last_line(&format!("quorate: {why}"));
             return Ok(Err(exit));
         }
@@ -103,11 +99,11 @@ async fn hold_and_run(
     if end.status().is_none() {
         STDERR.last_line(&format!("quorate: {why}; the command was stopped"));
     }
-    // While a process of the command remains, others wait at least for the end of the lease.
-    // In `ap` a server may still have a lost lease, whose grant would beat the next holder's.
-    if !end.has_survivors
-        && (held.is_held() || client.mode() == Mode::Ap)
-        && let Err(error) = held.resign().await
+    if end.has_survivors {
+        // While a process of the command remains, others wait at least for the end of the lease.
+        std::mem::forget(held);
+    } else if needs_release(&held, client).await
+        && let Err(error) = held.release().await
         && end.status().is_some()
     {
         STDERR.last_line(&format!("quorate: the name was not given up and will end with its lease: {error}"));
@@ -115,26 +111,146 @@ async fn hold_and_run(
     Ok(end.status().ok_or(Exit::Unknown))
 }
 
-/// Gets the name. Says why it waits, once for each holder and once for each outage.
-async fn hold(election: &Election, no_wait: bool) -> Result<HeldEntry, Error> {
-    if no_wait {
-        return election.try_now().await;
-    }
-    let (name, mut reported) = (election.name(), None);
-    let report = |error: &Error| {
-        let holder = match error.refusal() {
-            Some(Refusal::NameTaken { current }) => Some(current.holder_text().to_owned()),
-            _ => None,
-        };
-        if reported.as_ref() != Some(&holder) {
-            STDERR.line(&match &holder {
-                Some(holder) => format!("waiting for {name}, held by {holder}"),
-                None => format!("waiting for {name}, which no server can grant now: {}", explain_wait(error)),
-            });
-            reported = Some(holder);
+/// Returns false if the lease is lost in `cp`, where a release would only wait for a timeout. In
+/// `ap` a server may still have a lost lease, whose grant would beat the next holder's.
+async fn needs_release(held: &Permit, client: &Client) -> bool {
+    let is_unrenewed =
+        !held.is_held() && held.lost().await == PermitLoss::Entry(HeldEntryLoss::Lease(LeaseLoss::Unrenewed));
+    !is_unrenewed || client.mode() == Mode::Ap
+}
+
+/// Waits for the name or a permit, and says why it waits. Fails with a message and an exit code.
+async fn acquire(args: &LockArgs, client: &Client, signals: &mut SignalRelay) -> Result<Permit, (String, Exit)> {
+    let name = &args.name;
+    let wait_timeout = args.wait_timeout.filter(|time| !time.is_zero());
+    let tries_once = args.no_wait || wait_timeout != args.wait_timeout;
+    let give_up = Notify::new();
+    let mut last_reason = None;
+    let on_wait = |reason: WaitReason| {
+        if tries_once {
+            give_up.notify_one();
+        } else if last_reason.as_ref().is_none_or(|last| is_news(last, &reason)) {
+            STDERR.line(&format!("waiting for {name}, {}", describe_wait(&reason)));
+        }
+        last_reason = Some(reason);
+    };
+
+    // A waiter leaves the queue before it dies of a signal, or it would delay the others by a ttl.
+    let mut fatal_signal = None;
+    let interrupted = async {
+        let mut expired = pin!(sleep(wait_timeout.unwrap_or_default()));
+        while fatal_signal.is_none() {
+            tokio::select! {
+                biased;
+                Some(signal) = signals.next() => match signal.is_fatal() {
+                    true => fatal_signal = Some(signal),
+                    false => signal.take_default_action(),
+                },
+                () = give_up.notified() => break,
+                () = &mut expired, if wait_timeout.is_some() => break,
+            }
         }
     };
-    election.campaign_reporting(report).await
+    let owner = args.owner.clone().unwrap_or_else(default_owner);
+    let result = match args.limit {
+        Some(limit) => {
+            let semaphore = Semaphore::new(client, name, &owner, limit).map_err(explain_recipe)?.ttl(args.ttl);
+            semaphore.acquire_until(interrupted, on_wait).await.map_err(explain_recipe)
+        }
+        None => tokio::select! {
+            biased;
+            () = interrupted => Ok(None),
+            held = acquire_name(args, client, &owner, tries_once, on_wait) => held.map(Some),
+        },
+    };
+    if let Some(signal) = fatal_signal {
+        signal.take_default_action();
+    }
+
+    result?.ok_or_else(|| {
+        let exit = match &last_reason {
+            Some(WaitReason::Queued { .. }) => Exit::No,
+            Some(WaitReason::Failed(error)) if holder(error).is_some() => Exit::No,
+            _ => Exit::NotDone,
+        };
+        let why = describe_wait(&last_reason.unwrap_or(WaitReason::WatchDelayed));
+        (format!("gave up waiting for {name}, {why}"), exit)
+    })
+}
+
+/// Acquires a plain lock, which has no queue.
+async fn acquire_name(
+    args: &LockArgs,
+    client: &Client,
+    owner: &Owner,
+    tries_once: bool,
+    mut on_wait: impl FnMut(WaitReason),
+) -> Result<Permit, (String, Exit)> {
+    let name = &args.name;
+    if let Some(limit) = semaphore_limit(client, name).await.filter(|limit| *limit > 1) {
+        return Err((
+            format!("{name} is in use as a semaphore; add --limit {limit}, or choose another name"),
+            Exit::Usage,
+        ));
+    }
+    // The command has its token in its environment, and cannot be given another one.
+    let election = Election::new(client, name, owner).expect("both were parsed");
+    let election = election.ttl(args.ttl).meta(args.meta.clone()).single_grant();
+    let held = match tries_once {
+        true => election.try_now().await,
+        false => election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await,
+    };
+    held.map(Permit::from).map_err(|error| match holder(&error) {
+        Some(current) => (format!("{name} is {}'s, token {}", current.holder_text(), current.token), Exit::No),
+        None => explain(&error, ""),
+    })
+}
+
+/// Returns the limit of the semaphore with this name, if a server shows that one is in use. Safety
+/// does not depend on this check, because holders of permits stop when the name is registered.
+async fn semaphore_limit(client: &Client, name: &Name) -> Option<u64> {
+    if client.mode() == Mode::Ap {
+        return None;
+    }
+    let waiters = client.without_retries().members(format!("{name}/waiters"), Page::default()).await.ok()?;
+    let oldest = waiters.items.iter().min_by_key(|waiter| waiter.token)?;
+    oldest.meta.decode::<serde_json::Value>().ok()?["limit"].as_u64()
+}
+
+fn holder(error: &Error) -> Option<&Entry> {
+    match error.refusal()? {
+        Refusal::NameTaken { current } => Some(current),
+        _ => None,
+    }
+}
+
+/// Returns whether a reason deserves a line. Each holder and each outage gets only one.
+fn is_news(last: &WaitReason, reason: &WaitReason) -> bool {
+    match (last, reason) {
+        (WaitReason::Failed(last), WaitReason::Failed(error)) => {
+            holder(last).map(Entry::holder_text) != holder(error).map(Entry::holder_text)
+        }
+        _ => last != reason,
+    }
+}
+
+fn describe_wait(reason: &WaitReason) -> String {
+    match reason {
+        WaitReason::Queued { ahead } => format!("with {ahead} ahead in the queue, including the holders"),
+        WaitReason::Failed(error) => match holder(error) {
+            Some(current) => format!("held by {}", current.holder_text()),
+            None => format!("which no server can grant now: {}", explain_wait(error)),
+        },
+        WaitReason::PlaceLost(why) => format!("again at the back of the queue, because {why}"),
+        _ => "because no server has responded yet; check `quorate cluster`".to_owned(),
+    }
+}
+
+fn explain_recipe(error: RecipeError) -> (String, Exit) {
+    match error {
+        RecipeError::Client(error) => explain(&error, ""),
+        misuse => (misuse.to_string(), Exit::Usage),
+    }
 }
 
 /// Returns the host and process id, which tell others where to find the holder.
@@ -147,13 +263,13 @@ fn default_owner() -> Owner {
 /// Runs the command until it and its descendants have ended. Also returns why the guard has stopped
 /// them, in case it has.
 async fn run_command(
-    held: &HeldEntry,
+    held: &Permit,
     args: &LockArgs,
     signals: &mut SignalRelay,
 ) -> anyhow::Result<(ProgramEnd, String)> {
     let token = ("QUORATE_FENCING_TOKEN", held.token().to_string());
-    let mut program = ChildProgram::start(&args.command, Some(token), Some(deadline(held)), signals).await?;
-    let mut extensions = interval(held.lease().ttl() / EXTENSIONS);
+    let mut program = ChildProgram::start(&args.command, Some(token), Some(deadline(held, args.ttl)), signals).await?;
+    let mut extensions = interval(args.ttl / EXTENSIONS);
     extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut lost, mut why) = (pin!(held.lost()), None);
     loop {
@@ -165,7 +281,7 @@ async fn run_command(
             Some(signal) = signals.next() => program.signal(signal),
             // A lost lease has no time left, which would take away the command's time to end well.
             _ = extensions.tick(), if why.is_none() => if held.is_held() {
-                program.extend(deadline(held));
+                program.extend(deadline(held, args.ttl));
             },
             loss = &mut lost, if why.is_none() => {
                 program.stop();
@@ -175,9 +291,9 @@ async fn run_command(
     }
 }
 
-fn deadline(held: &HeldEntry) -> Deadline {
+fn deadline(held: &Permit, ttl: Duration) -> Deadline {
     // The clock is read first, so a pause between the two readings only makes the deadline earlier.
     let now = BootInstant::now();
     let left = held.remaining();
-    Deadline { terminate_at: now.plus(left.saturating_sub(held.lease().ttl() / STOP_SHARE)), kill_at: now.plus(left) }
+    Deadline { terminate_at: now.plus(left.saturating_sub(ttl / STOP_SHARE)), kill_at: now.plus(left) }
 }

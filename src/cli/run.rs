@@ -137,7 +137,7 @@ impl RunArgs {
                 () = check.healthy(report_wait) => {}
             }
             // A stop does not cancel this call: the member may have joined, and then has to leave.
-            let held = match joined.join(member, &self.meta, *ttl).await {
+            let held = match joined.try_join(member, &self.meta, *ttl).await {
                 Ok(held) => held,
                 Err(error) => {
                     if !is_reported {

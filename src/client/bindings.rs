@@ -19,6 +19,9 @@ const FORMER_LEASES_MAX: usize = 64;
 pub enum NameLoss {
     #[error("the name was taken over or unregistered")]
     Ended { was: Holder },
+    /// A membership from [`Group::join_once`](crate::Group::join_once) was ended by somebody else.
+    #[error("the member was removed from its group")]
+    Removed { was: Holder },
     /// `ap`: the name was granted twice, and this grant has lost.
     #[error("the name was granted twice, and {} keeps it", .0.winner.owner)]
     Conflict(ConflictRecord),
@@ -68,6 +71,8 @@ pub(super) struct EntryState {
 #[derive(Debug)]
 pub(super) struct Bindings {
     recovery: Recovery,
+    /// Whether a member that has ended joins again. Otherwise it is lost, like a name.
+    pub members_rejoin: bool,
     entries: BTreeMap<Holder, Binding>,
     tokens: BTreeMap<Token, Holder>,
     digest: TokenDigest,
@@ -95,6 +100,7 @@ impl Bindings {
     pub fn new(recovery: Recovery) -> Self {
         Self {
             recovery,
+            members_rejoin: true,
             entries: BTreeMap::new(),
             tokens: BTreeMap::new(),
             digest: TokenDigest::default(),
@@ -260,11 +266,16 @@ impl Bindings {
         std::mem::take(&mut self.events)
     }
 
-    /// Stops believing in a token. A name is lost if `loss` gives a reason; any other entry is
+    /// Stops believing in a token. A name is lost if `loss` gives a reason, and is otherwise
     /// missing. A token that was released or replaced meanwhile is ignored.
     fn drop_token(&mut self, token: Token, loss: impl FnOnce(Holder) -> Option<NameLoss>) {
         let Some(holder) = self.tokens.get(&token).cloned() else { return };
-        match loss(holder.clone()).filter(|_| matches!(holder, Holder::Owner(..))) {
+        let loss = match holder {
+            Holder::Owner(..) => loss(holder.clone()),
+            Holder::Member(..) if self.members_rejoin => None,
+            Holder::Member(..) => Some(NameLoss::Removed { was: holder.clone() }),
+        };
+        match loss {
             Some(loss) => self.lose(&holder, loss),
             None => {
                 self.set(&holder, EntryStatus::Missing, None);

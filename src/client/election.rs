@@ -3,13 +3,13 @@
 use std::future::pending;
 use std::time::Duration;
 
-use quorate_api::{EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Refusal, Token};
+use quorate_api::{Action, EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Refusal, Token};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::bindings::{EntryStatus, NameLoss};
 use super::client::Client;
 use super::entries::{GrantedEntry, IntoIdent, ident};
-use super::error::{Cause, Error};
+use super::error::Error;
 use super::lease::{BoundEntry, Lease};
 use super::validity::LeaseLoss;
 use super::watch::{WatchError, WatchUpdate};
@@ -54,7 +54,8 @@ pub struct Election {
     is_single_grant: bool,
 }
 
-/// A name that is held until it is dropped or lost. A dropped name ends with its lease.
+/// A name, or a membership from [`Group::join_once`](crate::Group::join_once), that is held until
+/// it is dropped or lost. A dropped entry expires with its lease.
 ///
 /// In `ap` the name is lost only when somebody else has it or has ended it. While no server
 /// answers it counts as held, and it is registered again if the registry has forgotten it.
@@ -109,16 +110,7 @@ impl Election {
 
     /// Tries to get the name without waiting. Fails with [`Refusal::NameTaken`] if somebody has it.
     pub async fn try_now(&self) -> Result<HeldEntry, Error> {
-        let lease = self.lease().await?;
-        match self.register(&lease).await {
-            Ok(bound) => Ok(HeldEntry { lease, bound }),
-            Err(error) => {
-                // The name may have been granted all the same. If this fails too, it ends with the
-                // lease.
-                let _ = lease.close().await;
-                Err(error)
-            }
-        }
+        HeldEntry::acquire(self.lease().await?, self.action()?).await
     }
 
     /// Waits until this candidate has the name, also while no server can be reached. Fails only if
@@ -133,8 +125,11 @@ impl Election {
         loop {
             match self.lease().await {
                 // Without a grant the lease was lost, and the next one is a new candidate.
-                Ok(lease) => {
+                Ok(mut lease) => {
+                    // A candidate that is cancelled must not leave a grant behind for a whole ttl.
+                    lease.revokes_on_drop = true;
                     if let Some(bound) = self.campaign_with(&lease, &mut on_wait).await? {
+                        lease.revokes_on_drop = false;
                         return Ok(HeldEntry { lease, bound });
                     }
                 }
@@ -149,7 +144,7 @@ impl Election {
         on_wait: &mut impl FnMut(&Error),
     ) -> Result<Option<BoundEntry>, Error> {
         while lease.is_held() {
-            match self.register(lease).await {
+            match lease.bind(self.action()?).await {
                 Ok(bound) => return Ok(Some(bound)),
                 Err(error) => match error.refusal() {
                     Some(Refusal::NameTaken { .. }) => {
@@ -173,8 +168,8 @@ impl Election {
         if self.is_single_grant { self.client.single_lease(self.ttl).await } else { self.client.lease(self.ttl).await }
     }
 
-    async fn register(&self, lease: &Lease) -> Result<BoundEntry, Error> {
-        lease.bind(self.client.register(&self.name, &self.owner).meta(&self.meta).action()?).await
+    fn action(&self) -> Result<Action, Error> {
+        self.client.register(&self.name, &self.owner).meta(&self.meta).action()
     }
 
     /// Waits until the name may be free for this lease. The watch begins with the state, because in
@@ -223,17 +218,27 @@ async fn sleep_until_some(until: Option<Instant>) {
 
 /// Pauses before the next try, or returns an error that waiting cannot fix.
 async fn pause_after(client: &Client, error: Error, on_wait: &mut impl FnMut(&Error)) -> Result<(), Error> {
-    match &error {
-        Error::NotApplied(causes) | Error::Unknown(causes) if !matches!(causes.first(), Cause::Rejected { .. }) => {
-            on_wait(&error);
-            sleep(RETRY_PAUSE.mul_f64(client.world().jitter(0.5..1.5))).await;
-            Ok(())
-        }
-        _ => Err(error),
+    if !error.is_transient() {
+        return Err(error);
     }
+    on_wait(&error);
+    sleep(RETRY_PAUSE.mul_f64(client.world().jitter(0.5..1.5))).await;
+    Ok(())
 }
 
 impl HeldEntry {
+    pub(super) async fn acquire(lease: Lease, action: Action) -> Result<Self, Error> {
+        let (lease, bound) = lease.bind_first(action).await?;
+        Ok(Self { lease, bound })
+    }
+
+    /// Releases the entry in the background when this value is dropped. Call
+    /// [`resign`](HeldEntry::resign) before the process exits, which would cancel that release.
+    pub fn release_on_drop(mut self) -> Self {
+        self.lease.revokes_on_drop = true;
+        self
+    }
+
     /// Returns the fencing token. A resource that is guarded by the name refuses older tokens. In
     /// `ap` a name that is registered again has a new token.
     pub fn token(&self) -> Token {

@@ -113,6 +113,12 @@ impl Error {
         }
     }
 
+    /// Returns whether waiting may help: the servers were unreachable, overloaded, full or without
+    /// a quorum. This does not say whether a command is safe to send again.
+    pub fn is_transient(&self) -> bool {
+        self.cause().is_some_and(|cause| !matches!(cause, Cause::Rejected { .. }))
+    }
+
     pub(super) fn refused(refusal: Refusal) -> Self {
         Error::Refused(Box::new(refusal))
     }

@@ -22,6 +22,9 @@ pub enum ClientEvent {
     LeaseLost(LeaseLoss),
     /// No server has made the new lease so far. The client keeps trying, and reports this once.
     LeaseDelayed(Error),
+    /// A member could not join its group, or change its meta. The client keeps trying, and reports
+    /// the first failure, and the first one that is not [transient](Error::is_transient).
+    JoinDelayed(Error),
     /// The client has a new lease, and binds its entries to it.
     LeaseReplaced(LeaseId),
     /// An entry has vanished although its lease lives. The client binds it again.

@@ -1,14 +1,24 @@
 //! A group, and a membership that lasts as long as its process.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_api::{EndTime, Entry, Filter, Group as GroupName, LeaseId, Member, Meta};
+use quorate_api::{Action, EndTime, Entry, Filter, Group as GroupName, LeaseId, Member, Meta, Mode};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::client::Client;
+use super::election::HeldEntry;
 use super::entries::{IntoIdent, ident};
 use super::error::Error;
+use super::event::ClientEvent;
 use super::lease::Lease;
+use super::local_copy::LocalCopy;
 use super::watch::Watch;
+
+/// The mean pause after a failed attempt to join in the background.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// A group, for its members and for others who want to know them.
 ///
@@ -36,12 +46,22 @@ pub struct Group {
 ///
 /// In both modes the member joins again by itself whenever it has vanished from the group, with a
 /// new lease if need be. If another process joins later as the same member, that one has the
-/// membership until it leaves. [`ClientBuilder::on_event`](crate::ClientBuilder::on_event) reports all this.
+/// membership until it leaves. [`on_event`](crate::ClientBuilder::on_event) reports all this.
 #[derive(Debug)]
 #[must_use = "a dropped membership is no longer kept alive"]
 pub struct HeldMembership {
-    lease: Lease,
-    entry: Entry,
+    publisher: Arc<MemberPublisher>,
+    meta: watch::Sender<Meta>,
+    task: JoinSet<()>,
+}
+
+/// Sends a member's first join and its later metas. The lease restores the member in between.
+#[derive(Debug)]
+struct MemberPublisher {
+    group: Group,
+    member: Member,
+    ttl: Duration,
+    joined: OnceLock<(Lease, Entry)>,
 }
 
 impl Group {
@@ -49,24 +69,59 @@ impl Group {
         Ok(Self { client: client.clone(), group: ident(group)? })
     }
 
-    /// Joins the group. If this process fails, the membership ends after `ttl`.
+    /// Joins the group. If this process fails, the membership expires after `ttl`.
+    ///
+    /// # Errors
+    /// Fails if a server rejects the request, and in `cp` also if no server can apply it. In `ap` a
+    /// service can start while the registry is down: the member then joins in the background.
     pub async fn join(
         &self,
         member: impl IntoIdent<Member>,
         meta: impl IntoIdent<Meta>,
         ttl: Duration,
     ) -> Result<HeldMembership, Error> {
+        self.start(ident(member)?, ident(meta)?, ttl, self.client.mode() == Mode::Ap).await
+    }
+
+    /// Joins like [`Group::join`], but fails in both modes if no server can apply the request.
+    pub async fn try_join(
+        &self,
+        member: impl IntoIdent<Member>,
+        meta: impl IntoIdent<Meta>,
+        ttl: Duration,
+    ) -> Result<HeldMembership, Error> {
+        self.start(ident(member)?, ident(meta)?, ttl, false).await
+    }
+
+    /// Joins with a membership that is never restored, so that its fencing token never changes. It
+    /// is held and lost by the same rules as the name of an election in `cp`.
+    pub async fn join_once(
+        &self,
+        member: impl IntoIdent<Member>,
+        meta: impl IntoIdent<Meta>,
+        ttl: Duration,
+    ) -> Result<HeldEntry, Error> {
         let join = self.client.join(&self.group, member).meta(meta).action()?;
-        let lease = self.client.membership_lease(ttl).await?;
-        match lease.bind(join).await {
-            Ok(bound) => Ok(HeldMembership { lease, entry: bound.granted.entry }),
-            Err(error) => {
-                // The call may have been applied all the same. If this fails too, the membership
-                // ends with the lease.
-                let _ = lease.close().await;
-                Err(error)
-            }
+        HeldEntry::acquire(self.client.single_lease(ttl).await?.without_rejoins(), join).await
+    }
+
+    async fn start(
+        &self,
+        member: Member,
+        meta: Meta,
+        ttl: Duration,
+        may_join_later: bool,
+    ) -> Result<HeldMembership, Error> {
+        let publisher = Arc::new(MemberPublisher { group: self.clone(), member, ttl, joined: OnceLock::new() });
+        let (sender, mut metas) = watch::channel(meta.clone());
+        match publisher.publish(meta).await {
+            Ok(()) => {}
+            Err(error) if may_join_later && error.is_transient() => metas.mark_changed(),
+            Err(error) => return Err(error),
         }
+        let mut task = JoinSet::new();
+        task.spawn(publisher.clone().run(metas));
+        Ok(HeldMembership { publisher, meta: sender, task })
     }
 
     /// Returns the present members.
@@ -74,26 +129,82 @@ impl Group {
         self.client.all_members(&self.group).await
     }
 
-    /// Watches the group, beginning with its present members. [`Watch::entries`] has them all the
-    /// time, also through faults of the registry.
+    /// Keeps a copy of the members. A slow reader of the copy gets the newest list.
+    pub fn local_copy(&self) -> LocalCopy {
+        self.client.local_copy(self.filter())
+    }
+
+    /// Watches every change of the group, beginning with its present members. If you need only the
+    /// list of members, use [`Group::local_copy`].
     pub fn watch(&self) -> Watch {
-        self.client.watch(Filter { groups: vec![self.group.clone()], ..Filter::default() }).with_state()
+        self.client.watch(self.filter()).with_state()
+    }
+
+    fn filter(&self) -> Filter {
+        Filter { groups: vec![self.group.clone()], ..Filter::default() }
+    }
+}
+
+impl MemberPublisher {
+    /// Publishes the newest meta whenever it has changed, and retries until that succeeds.
+    async fn run(self: Arc<Self>, mut metas: watch::Receiver<Meta>) {
+        let client = &self.group.client;
+        let mut reported = None;
+        while metas.changed().await.is_ok() {
+            let meta = metas.borrow_and_update().clone();
+            let Err(error) = self.publish(meta).await else {
+                reported = None;
+                continue;
+            };
+            if reported.replace(error.is_transient()) != Some(error.is_transient()) {
+                tracing::warn!(group = %self.group.group, member = %self.member, %error, "cannot join yet; retrying");
+                client.servers().events().report(ClientEvent::JoinDelayed(error));
+            }
+            sleep(RETRY_PAUSE.mul_f64(client.world().jitter(0.5..1.5))).await;
+            metas.mark_changed();
+        }
+    }
+
+    async fn publish(&self, meta: Meta) -> Result<(), Error> {
+        let Group { client, group } = &self.group;
+        let join = Action::Join { group: group.clone(), member: self.member.clone(), meta, lease: None };
+        if let Some((lease, _)) = self.joined.get() {
+            return lease.bind(join).await.map(drop);
+        }
+        let (lease, bound) = client.membership_lease(self.ttl).await?.bind_first(join).await?;
+        self.joined.set((lease, bound.granted.entry)).expect("only one attempt runs at a time");
+        Ok(())
     }
 }
 
 impl HeldMembership {
-    /// Returns the entry as it was when the member first joined.
-    pub fn entry(&self) -> &Entry {
-        &self.entry
+    /// Returns the entry as it was when the member first joined, or `None` until then.
+    pub fn entry(&self) -> Option<&Entry> {
+        self.publisher.joined.get().map(|(_, entry)| entry)
     }
 
-    /// Returns the id of the present lease.
-    pub fn lease_id(&self) -> LeaseId {
-        self.lease.id()
+    /// Returns the id of the present lease, or `None` until the member has joined.
+    pub fn lease_id(&self) -> Option<LeaseId> {
+        self.publisher.joined.get().map(|(lease, _)| lease.id())
     }
 
-    /// Leaves the group at once.
-    pub async fn leave(self) -> Result<EndTime, Error> {
-        self.lease.close().await
+    /// Changes the member's meta in the background. Of several changes in quick succession, others
+    /// may see only the last one.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the meta is not a JSON object of at most 16 KiB.
+    pub fn set_meta(&self, meta: impl IntoIdent<Meta>) -> Result<(), Error> {
+        self.meta.send_replace(ident(meta)?);
+        Ok(())
+    }
+
+    /// Leaves the group immediately.
+    pub async fn leave(mut self) -> Result<EndTime, Error> {
+        self.task.shutdown().await;
+        let publisher = Arc::into_inner(self.publisher).expect("the task had the only other reference");
+        match publisher.joined.into_inner() {
+            Some((lease, _)) => lease.close().await,
+            None => Ok(EndTime::Before),
+        }
     }
 }

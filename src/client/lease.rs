@@ -70,6 +70,8 @@ impl Client {
 pub struct Lease {
     renewer: Arc<LeaseRenewer>,
     task: JoinHandle<()>,
+    /// Whether dropping the lease revokes it in the background, instead of letting it expire.
+    pub(super) revokes_on_drop: bool,
 }
 
 /// An entry as it was granted, and what has become of it since.
@@ -86,7 +88,7 @@ impl Lease {
 
     fn run(renewer: LeaseRenewer) -> Self {
         let renewer = Arc::new(renewer);
-        Self { task: tokio::spawn(renewer.clone().run()), renewer }
+        Self { task: tokio::spawn(renewer.clone().run()), renewer, revokes_on_drop: false }
     }
 
     /// Returns the present id. It changes when the lease is replaced, and only entries that were
@@ -190,7 +192,13 @@ impl Lease {
     /// In `ap` this lease and those that it has replaced are revoked at all servers at once, so
     /// that no side of a cut keeps their entries. A server that hangs delays the result until the
     /// client's timeout.
-    pub async fn close(self) -> Result<EndTime, Error> {
+    pub async fn close(mut self) -> Result<EndTime, Error> {
+        let result = self.revoke().await;
+        self.revokes_on_drop = false;
+        result
+    }
+
+    async fn revoke(&self) -> Result<EndTime, Error> {
         self.task.abort();
         let (client, id) = (&self.renewer.client, self.id());
         let is_replaced = self.renewer.recovery == Recovery::BindAgain;
@@ -213,6 +221,29 @@ impl Lease {
             // The next keep-alive would have found that out.
             Err(error) if is_replaced && lacks_lease(&error) => Ok(EndTime::Before),
             result => result,
+        }
+    }
+
+    /// Lets a member that has ended stay absent.
+    pub(super) fn without_rejoins(self) -> Self {
+        self.renewer.bindings().members_rejoin = false;
+        self
+    }
+
+    /// Binds the first entry. If that fails or is cancelled, the lease is revoked, because the
+    /// entry may have been granted all the same.
+    pub(super) async fn bind_first(mut self, action: Action) -> Result<(Self, BoundEntry), Error> {
+        self.revokes_on_drop = true;
+        match self.bind(action).await {
+            Ok(bound) => {
+                self.revokes_on_drop = false;
+                Ok((self, bound))
+            }
+            Err(error) => {
+                // If this fails too, the entry expires with the lease.
+                let _ = self.close().await;
+                Err(error)
+            }
         }
     }
 
@@ -245,5 +276,12 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.task.abort();
+        if self.revokes_on_drop
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let client = self.renewer.client.clone();
+            let id = self.id();
+            runtime.spawn(async move { client.revoke_lease(&id).await });
+        }
     }
 }

@@ -21,8 +21,11 @@
 //! |---|---|
 //! | register, look up, join and list | [`Client`], which finds a server that can answer |
 //! | run something once in a cluster | [`Election`] |
+//! | run at most N things at a time, in order | [`Semaphore`] |
+//! | divide work among a pool of workers | [`Shards`] |
+//! | share a value | [`SharedConfig`] |
 //! | be listed as long as the process lives | [`Group`], or a [`Lease`] for many entries |
-//! | follow changes, or receive messages | [`Watch`], [`Inbox`] |
+//! | follow changes, or receive messages | [`LocalCopy`], [`Watch`], [`Inbox`] |
 //! | see or change the cluster itself | a [`Call`] |
 //! | ask one server exactly once, as a test does | [`Caller`] |
 //!
@@ -41,8 +44,10 @@ mod event;
 mod group;
 mod lease;
 mod lease_calls;
+mod local_copy;
 mod messages;
 mod options;
+mod recipes;
 mod survey;
 mod watch;
 
@@ -90,8 +95,13 @@ pub use crate::event::{ClientEvent, MoveReason};
 pub use crate::group::{Group, HeldMembership};
 pub use crate::lease::Lease;
 pub use crate::lease_calls::CreatedLease;
+pub use crate::local_copy::LocalCopy;
 pub use crate::messages::{Inbox, InboxUpdate};
 pub use crate::options::CallOptions;
+pub use crate::recipes::config::{ConfigCopy, SharedConfig};
+pub use crate::recipes::error::RecipeError;
+pub use crate::recipes::semaphore::{Permit, PermitLoss, Semaphore, WaitReason};
+pub use crate::recipes::shards::{Shard, Shards};
 pub use crate::stream::ServerWatch;
 pub use crate::survey::ServerReport;
 pub use crate::validity::{BootInstant, LeaseLoss};

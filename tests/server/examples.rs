@@ -7,6 +7,9 @@ mod discovery;
 #[path = "../../examples/election.rs"]
 mod election;
 #[allow(dead_code, reason = "its main function is for the command line")]
+#[path = "../../examples/pool.rs"]
+mod pool;
+#[allow(dead_code, reason = "its main function is for the command line")]
 #[path = "../../examples/presence.rs"]
 mod presence;
 #[path = "../../examples/singleton.rs"]
@@ -90,6 +93,26 @@ async fn a_server_is_found_and_a_worker_leads() {
     timeout(SOON, both).await.unwrap();
     server.abort();
     worker.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_worker_owns_all_shards_and_releases_them_when_it_stops() {
+    let nodes = Nodes::start(1, &[]);
+    let client = client(&urls(&nodes)[0], Mode::Cp);
+    assert_eq!(pool::count_start(client.clone()).await.unwrap(), 1);
+    pool::warm_up(client.clone(), "worker-1").await.unwrap();
+
+    let shards = async || {
+        let names = client.names(Default::default()).await.unwrap().items;
+        names.iter().filter(|name| name.lease.is_some()).count()
+    };
+    let all_are_owned = async {
+        while shards().await < 12 {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(SOON, pool::work(client.clone(), "worker-1", all_are_owned)).await.unwrap().unwrap();
+    assert_eq!(shards().await, 0);
 }
 
 /// Returns a text without indentation and empty lines.

@@ -173,3 +173,58 @@ fn a_command_does_not_outlive_the_program_that_holds_its_name() {
     holder.wait().unwrap();
     until("the command has ended", || test_kill_process(command).is_err());
 }
+
+#[test]
+fn a_limit_admits_so_many_commands_in_order_and_waiters_can_give_up() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let dir = temporary();
+    let order = dir.path().join("order");
+    let started = || fs::read_to_string(&order).unwrap_or_default();
+    let queue_len = || {
+        let response = http(port, "GET", "/v1/cp/groups/jobs%2Fwaiters/members", "").unwrap();
+        response.json()["members"].as_array().unwrap().len()
+    };
+    let mut jobs = Vec::new();
+    for number in 0..5 {
+        // The command works until its standard input is closed.
+        let script = format!("printf {number} >> {}; cat", order.display());
+        jobs.push(
+            lock(&[port], &["jobs", "--limit", "2", "--ttl", "5m"], &script).stdin(Stdio::piped()).spawn().unwrap(),
+        );
+        until("the job runs or waits", || queue_len() == number + 1 && started().len() == 2.min(number + 1));
+    }
+
+    for (args, code, message) in [
+        (&["--limit", "2", "--no-wait"][..], 1, "5 ahead in the queue"),
+        (&["--limit", "2", "--wait-timeout", "2s"], 1, "gave up waiting for jobs"),
+        (&["--limit", "3"], 64, "limit is 3 here"),
+        (&["--limit", "0"], 64, "at least 1"),
+        (&["--limit", "2", "--mode", "ap"], 64, "use the mode cp"),
+        (&[], 64, "add --limit 2"),
+    ] {
+        let output = lock(&[port], &[&["jobs"], args].concat(), "exit 99").output().unwrap();
+        assert!(output.status.code() == Some(code) && stderr(&output).contains(message), "{args:?}: {output:?}");
+    }
+
+    let mut interrupted = jobs.remove(2);
+    kill_process(Pid::from_child(&interrupted), Signal::TERM).unwrap();
+    assert_eq!(interrupted.wait().unwrap().signal(), Some(libc::SIGTERM));
+    assert_eq!(started(), "01");
+    for (job, expected) in jobs.into_iter().zip(["013", "0134", "0134", "0134"]) {
+        assert!(ended(job).status.success());
+        until("the next job runs", || started() == expected);
+    }
+}
+
+#[test]
+fn a_wait_timeout_tells_a_taken_name_from_an_outage() {
+    let nodes = Nodes::start(1, &[]);
+    http(nodes.http_port(0), "PUT", "/v1/cp/names/job", r#"{"owner":"bob"}"#).unwrap();
+    let waiters = [(nodes.http_port(0), 1), (free_port(), 3)]
+        .map(|(port, code)| (lock(&[port], &["job", "--wait-timeout", "2s"], "exit 99").spawn().unwrap(), code));
+    for (waiter, code) in waiters {
+        let output = ended(waiter);
+        assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
+    }
+}

@@ -2,6 +2,7 @@
 //! cut off. They are judged by what they believe (design: one job, one holder).
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,9 +17,9 @@ use crate::cluster::{Cluster, POLL_PERIOD, client_of};
 use crate::machines::{LinkState, Machine, Random, lock};
 
 const COUNT: usize = 3;
-const TTL: Duration = Duration::from_secs(3);
+pub const TTL: Duration = Duration::from_secs(3);
 /// With that of the servers, this is within the tenth that a client allows for.
-const DRIFT_PPM_MAX: i64 = 40_000;
+pub const DRIFT_PPM_MAX: i64 = 40_000;
 /// After the last fault, one candidate has the name within this time. In `ap` that includes the ten
 /// unsure seconds of the servers, and the ten that candidates leave to a former holder.
 const ONE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -107,7 +108,7 @@ async fn hold(client: Client, number: usize, holdings: Holdings, machine: Machin
 
 /// Pauses a candidate or cuts it off, now and then, for about its ttl. Often its responses are slow
 /// before that, so that it matters from when the candidate counts its ttl.
-async fn disturb(cluster: Arc<Cluster>, machine: Machine, mut random: Random) {
+pub async fn disturb(cluster: impl Deref<Target = Cluster>, machine: Machine, mut random: Random) {
     loop {
         sleep(TTL.mul_f64(random.random_range(0.5..3.0))).await;
         if random.random_ratio(2, 3) {
@@ -126,7 +127,7 @@ async fn disturb(cluster: Arc<Cluster>, machine: Machine, mut random: Random) {
 }
 
 /// Sets the links between a candidate and all servers. Only responses are delayed.
-fn set_links(cluster: &Cluster, machine: &Machine, state: LinkState) {
+pub fn set_links(cluster: &Cluster, machine: &Machine, state: LinkState) {
     machine.note(&format!("LINKS are {state:?}"));
     let (own, outgoing) = (machine.ip(), LinkState { delay_ms: 0, ..state });
     let servers = cluster.nodes.values().map(|node| node.machine.ip());

@@ -10,6 +10,7 @@
 //! - [`failover`]: the check of progress with which a run may end
 //! - [`run`], [`seeds`]: one run with its verdict, and many
 //! - [`lifecycle`]: random starts and replacements, in which only one cluster may ever serve
+//! - [`recipes`]: the client's semaphore, shards and configuration under random faults
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
 //! - [`flaws`]: planted flaws, which all this has to find
 
@@ -22,6 +23,7 @@ mod lifecycle;
 mod machines;
 mod metas;
 mod outages;
+mod recipes;
 mod run;
 mod safety;
 mod scenario;

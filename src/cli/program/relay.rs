@@ -34,13 +34,18 @@ impl ReceivedSignal {
         !self.is_ignored && matches!(self.number, libc::SIGINT | libc::SIGTERM | libc::SIGQUIT)
     }
 
+    /// Returns whether the signal's default action would end this process.
+    pub fn is_fatal(self) -> bool {
+        let is_harmless = matches!(self.number, libc::SIGCONT | libc::SIGURG | libc::SIGWINCH);
+        !self.is_ignored && !is_harmless && !STOPS.contains(&self.number)
+    }
+
     /// Does what the signal does to any process, for the time before there is a command.
     pub fn take_default_action(self) {
-        match self.number {
-            _ if self.is_ignored => {}
-            libc::SIGCONT | libc::SIGURG | libc::SIGWINCH => {}
-            stop if STOPS.contains(&stop) => signals::raise(stop),
-            fatal => signals::die_of(fatal),
+        if self.is_fatal() {
+            signals::die_of(self.number);
+        } else if !self.is_ignored && STOPS.contains(&self.number) {
+            signals::raise(self.number);
         }
     }
 }

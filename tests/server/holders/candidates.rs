@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_client::{Client, Election};
+use quorate_client::{Client, Election, Semaphore, Shard, Shards, Token};
 use test_support::root;
 
 use crate::bad_day::{Job, LogPipe, Network};
@@ -20,6 +20,14 @@ const RUST_CANDIDATE: &str = "holders::no_old_token_follows_a_newer_one";
 const WORKER: &str = r#"trap '' TERM
     (setsid sh -c 'while echo $QUORATE_FENCING_TOKEN Lock >> "$HOLDERS_FILE"; do sleep 0.02; done' &)
     sleep 100000"#;
+const PERMIT_WORKER: &str = r#"for step in $(seq 50); do
+    echo permit $QUORATE_FENCING_TOKEN $HOLDERS_WORKER >> "$HOLDERS_FILE"; sleep 0.02; done"#;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recipe {
+    Semaphore,
+    Shards,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
@@ -39,10 +47,22 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    pub fn start(program: Program, servers: &[u16], file: &Path, has_flaw: bool) -> Self {
+    /// Starts a candidate of the election, or else the worker of a recipe that has this number.
+    pub fn start(
+        program: Program,
+        worker: Option<(Recipe, usize)>,
+        servers: &[u16],
+        file: &Path,
+        has_flaw: bool,
+    ) -> Self {
         let (network, output) = (Network::to(servers), LogPipe::open());
         let urls = network.ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
-        let mut command = command(program, file.parent().unwrap());
+        let mut command = command(program, worker.is_some(), file.parent().unwrap());
+        if let Some((recipe, number)) = worker {
+            command
+                .env("HOLDERS_RECIPE", format!("{recipe:?}").to_lowercase())
+                .env("HOLDERS_WORKER", number.to_string());
+        }
         command.env("QUORATE_ENDPOINTS", urls.join(",")).env_remove("QUORATE_MODE");
         command.env("HOLDERS_FILE", file).env("HOLDERS_TTL", TTL.as_secs().to_string());
         command.envs(has_flaw.then_some(("HOLDERS_FLAW", "1")));
@@ -57,24 +77,29 @@ impl Candidate {
     }
 }
 
-fn command(program: Program, dir: &Path) -> Command {
+fn command(program: Program, runs_recipe: bool, dir: &Path) -> Command {
     let with = |program: &Path, args: &[&str]| {
         let mut command = Command::new(program);
         command.args(args).current_dir(root().join("tests/server/holders"));
         command
     };
+    let script = if runs_recipe { "recipes" } else { "candidate" };
     match program {
+        Program::Lock if runs_recipe => with(
+            Path::new(QUORATE),
+            &["lock", "slots", "--limit", "2", "--ttl", &format!("{TTL:?}"), "--", "sh", "-c", PERMIT_WORKER],
+        ),
         Program::Lock => {
             with(Path::new(QUORATE), &["lock", "job", "--ttl", &format!("{TTL:?}"), "--", "sh", "-c", WORKER])
         }
         Program::Rust => with(&std::env::current_exe().unwrap(), &["--ignored", "--exact", RUST_CANDIDATE]),
         Program::Python => {
-            let mut command = with(Path::new("python3"), &["-B", "candidate.py"]);
+            let mut command = with(Path::new("python3"), &["-B", &format!("{script}.py")]);
             command.env("PYTHONPATH", root().join("clients/python"));
             command
         }
         Program::Elixir => {
-            let mut command = elixir::script("candidate.exs", dir);
+            let mut command = elixir::script(&format!("{script}.exs"), dir);
             command.current_dir(root().join("tests/server/holders"));
             command
         }
@@ -88,6 +113,11 @@ pub fn run_rust_candidate_if_asked() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let endpoints = std::env::var("QUORATE_ENDPOINTS").unwrap();
         let client = Client::builder().endpoints(endpoints.split(',')).build().unwrap();
+        match std::env::var("HOLDERS_RECIPE").as_deref() {
+            Ok("semaphore") => return hold_permits(&client).await,
+            Ok(_) => return own_shards(&client).await,
+            Err(_) => {}
+        }
         let election = Election::new(&client, "job", "rust").unwrap().ttl(TTL);
         loop {
             let held = election.campaign().await.unwrap();
@@ -97,4 +127,31 @@ pub fn run_rust_candidate_if_asked() {
             }
         }
     })
+}
+
+fn record_work(resource: &str, token: Token) {
+    let line = format!("{resource} {token} {}\n", std::env::var("HOLDERS_WORKER").unwrap());
+    let mut file = File::options().append(true).open(std::env::var("HOLDERS_FILE").unwrap()).unwrap();
+    file.write_all(line.as_bytes()).unwrap();
+}
+
+async fn hold_permits(client: &Client) {
+    let semaphore = Semaphore::new(client, "slots", "rust", 2).unwrap().ttl(TTL);
+    loop {
+        let permit = semaphore.acquire().await.unwrap();
+        for _ in (0..50).take_while(|_| permit.is_held()) {
+            record_work("permit", permit.token());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+async fn own_shards(client: &Client) {
+    let handler = async |shard: Shard| {
+        while shard.is_active() {
+            record_work(&shard.index().to_string(), shard.token());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    Shards::new(client, "pool", "rust", 12).unwrap().ttl(TTL).run(handler, std::future::pending::<()>()).await.unwrap();
 }

@@ -3,11 +3,13 @@
 //! - [`candidates`]: the programs, which append their tokens to one file
 //! - this file: the faults, and the progress that is required during and after each
 //! - [`judge`]: the verdict on the file
+//! - [`recipes`]: the same for a semaphore and for a pool of shards
 //!
 //! `QUORATE_HOLDERS_SECONDS` sets the length, and `QUORATE_HOLDERS_SEED` the order of the faults.
 
 mod candidates;
 mod judge;
+mod recipes;
 
 use std::fs;
 use std::path::PathBuf;
@@ -84,7 +86,8 @@ impl Run {
         let file = nodes.dir.path().join("tokens");
         fs::write(&file, "").unwrap();
         let servers = (0..SERVERS).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
-        let candidates = programs.iter().map(|program| Candidate::start(*program, &servers, &file, has_flaw)).collect();
+        let candidates =
+            programs.iter().map(|program| Candidate::start(*program, None, &servers, &file, has_flaw)).collect();
         Self { candidates, nodes, logs, file, allowances: Vec::new(), random: StdRng::seed_from_u64(seed) }
     }
 
@@ -186,7 +189,7 @@ impl Run {
         self.allow(from, SLACK, lines);
     }
 
-    fn disturb_servers(&mut self, fault: ServerFault) {
+    fn disturb_servers(&mut self, fault: ServerFault, wait_for_progress: impl FnOnce(&mut Self)) {
         let mut leader = None;
         until("a server leads", || {
             leader = self.call("GET", "/v1/cluster", "")["leader"].as_u64();
@@ -219,7 +222,7 @@ impl Run {
         // After one ttl only a holder that reaches a working cluster can be at work.
         self.pass(TTL);
         if has_majority {
-            self.wait_for_work(0);
+            wait_for_progress(self);
         }
         for (at, log) in self.logs.iter().enumerate() {
             log.unblock();
@@ -285,7 +288,7 @@ fn no_old_token_follows_a_newer_one() {
             run.disturb_holder(|program| holder_faults[program as usize].next().unwrap());
             run.verdict().unwrap();
         }
-        run.disturb_servers(server_fault);
+        run.disturb_servers(server_fault, |run| _ = run.wait_for_work(0));
     }
     run.wait_for_work(0);
     let allowed = run.verdict().unwrap();

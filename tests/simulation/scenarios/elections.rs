@@ -135,7 +135,7 @@ fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
             let (second, mut second_events) = tab(r#"{"tab":2}"#).await;
             events.wait_for(is_twin).await;
             assert!(timeout(ttl, second_events.wait_for(|_| true)).await.is_err(), "{mode}: they fight");
-            assert_eq!(listed().await.unwrap().revision, second.entry().revision);
+            assert_eq!(listed().await.unwrap().revision, second.entry().unwrap().revision);
             second.leave().await.unwrap();
             events.wait_for(is_restored).await;
             assert_eq!(listed().await.unwrap().meta.as_str(), r#"{"tab":1}"#);
@@ -144,7 +144,7 @@ fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
             let third = room.join("alice", "{}", ttl).await.unwrap();
             events.wait_for(is_twin).await;
             first.leave().await.unwrap();
-            assert_eq!(listed().await.unwrap().lease, Some(third.lease_id()));
+            assert_eq!(listed().await.unwrap().lease, third.lease_id());
         });
         join_all(cases).await;
     });
@@ -188,7 +188,7 @@ fn a_membership_lasts_until_the_member_leaves() {
             let group = Group::new(&client, "room").unwrap();
             let member = group.join("alice", r#"{"typing":true}"#, TTL).await.unwrap();
             let members = group.members().await.unwrap();
-            assert_eq!(members, [member.entry().clone()]);
+            assert_eq!(members, [member.entry().unwrap().clone()]);
             assert_eq!(members[0].meta.as_str(), r#"{"typing":true}"#);
             member.leave().await.unwrap();
             assert_eq!(group.members().await, Ok(Vec::new()));

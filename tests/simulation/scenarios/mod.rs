@@ -10,7 +10,7 @@
 //! - [`one_cluster`]: bootstrap by DNS, stray clusters of one, and newcomers beside dead voters
 //! - [`memory`]: full tables, and histories that end by age
 //! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
-//! - [`calls`], [`elections`], [`recovery`]: the real client
+//! - [`calls`], [`elections`], [`recovery`], [`recipes`]: the real client
 
 mod calls;
 mod disks;
@@ -27,6 +27,7 @@ pub mod nodes;
 mod old_copies;
 mod one_cluster;
 mod raft;
+mod recipes;
 mod recovery;
 mod replacing;
 mod starts;

@@ -77,7 +77,7 @@ fn after_a_restart_of_all_servers_everything_is_back_and_a_watch_reports_only_th
         assert!(held.is_held() && held.token() != first_token && !rival.is_finished());
         assert_eq!(client.is_current("job", held.token()).await, Ok(true));
         held.resign().await.unwrap();
-        timeout(SOON, rival).await.unwrap().unwrap().unwrap();
+        let _held = timeout(SOON, rival).await.unwrap().unwrap().unwrap();
     });
 }
 
@@ -308,6 +308,6 @@ fn a_member_that_has_moved_joins_over_its_predecessor_which_does_not_fight_back(
             .await;
         earlier_events.wait_for(is_twin).await;
         assert!(timeout(ttl, earlier_events.wait_for(is_restored)).await.is_err(), "they fight");
-        assert_eq!(majority.membership("web", "a").await.unwrap().unwrap().lease, Some(later.lease_id()));
+        assert_eq!(majority.membership("web", "a").await.unwrap().unwrap().lease, later.lease_id());
     });
 }

@@ -1,0 +1,90 @@
+//! A copy of some entries, which a background task keeps up to date.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use quorate_api::{Entry, Filter};
+use tokio::sync::watch;
+
+use super::client::Client;
+use super::error::Error;
+use super::watch::{Watch, WatchError, WatchUpdate};
+
+/// The entries, or why the watch has ended. `None` until the first state has arrived.
+type CopyState = Option<Result<Arc<[Entry]>, Error>>;
+
+/// A watched copy of some names and groups, which can be read without a request.
+///
+/// The copy may lag behind the registry, and keeps its last state during an outage. Clones share
+/// one watch, which ends when the last clone is dropped.
+#[derive(Clone, Debug)]
+#[must_use = "dropping a copy ends its watch"]
+pub struct LocalCopy(watch::Receiver<CopyState>);
+
+impl Client {
+    /// Starts to keep a copy of the entries that a filter selects.
+    ///
+    /// # Panics
+    /// Panics outside a tokio runtime.
+    pub fn local_copy(&self, filter: Filter) -> LocalCopy {
+        let (sender, receiver) = watch::channel(None);
+        let watch = self.watch(filter).with_state();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                error = follow(watch, &sender) => drop(sender.send_replace(Some(Err(error)))),
+            }
+        });
+        LocalCopy(receiver)
+    }
+}
+
+impl LocalCopy {
+    /// Returns the names and then the members, in byte order. Returns `None` before the first state
+    /// has arrived.
+    ///
+    /// # Errors
+    /// Fails if a server has rejected the watch.
+    pub fn entries(&self) -> Result<Option<Arc<[Entry]>>, Error> {
+        self.0.borrow().clone().transpose()
+    }
+
+    /// Waits for the first state, or for a change since the last call, and returns the newest
+    /// entries. Intermediate states are skipped. This method is cancel safe.
+    ///
+    /// # Errors
+    /// Fails if a server has rejected the watch, for example for lack of permission.
+    pub async fn changed(&mut self) -> Result<Arc<[Entry]>, Error> {
+        let has_ended = self.0.changed().await.is_err();
+        let state = self.0.borrow_and_update().clone();
+        match state {
+            Some(Err(error)) => Err(error),
+            Some(Ok(entries)) if !has_ended => Ok(entries),
+            // The runtime is shutting down.
+            _ => std::future::pending().await,
+        }
+    }
+}
+
+/// Publishes the entries after each batch of changes. Returns when a server rejects the watch.
+async fn follow(mut watch: Watch, sender: &watch::Sender<CopyState>) -> Error {
+    let mut has_changed = false;
+    loop {
+        // All changes that have arrived are applied first, so that a burst costs only one copy.
+        let update = if has_changed { watch.next().now_or_never() } else { Some(watch.next().await) };
+        match update {
+            None => {
+                sender.send_replace(Some(Ok(watch.entries().cloned().collect())));
+                has_changed = false;
+            }
+            Some(Ok(WatchUpdate::Synced)) => has_changed |= sender.borrow().is_none(),
+            Some(Ok(WatchUpdate::Change(_))) => has_changed = true,
+            Some(Ok(WatchUpdate::Interrupted(cause))) => {
+                tracing::warn!(%cause, "a local copy may be stale until a server responds");
+            }
+            Some(Ok(_)) => {}
+            Some(Err(WatchError::Rejected(causes))) => return Error::Unanswered(causes),
+            Some(Err(WatchError::Compacted { .. })) => unreachable!("the watch has asked for no position"),
+        }
+    }
+}

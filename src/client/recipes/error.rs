@@ -1,0 +1,54 @@
+//! The errors of the recipes.
+
+use crate::{Client, Error, IdentError, Mode, Name, Refusal};
+
+/// Why a semaphore, a pool of shards or a shared configuration has failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecipeError {
+    /// A request has failed.
+    #[error(transparent)]
+    Client(#[from] Error),
+    #[error("{what} is unsafe in ap, where two clients can both succeed; use the mode cp")]
+    NeedsCp { what: &'static str },
+    #[error("{what} must be at least 1")]
+    Zero { what: &'static str },
+    /// The oldest member of the recipe's group has another limit, or another number of shards.
+    #[error(
+        "{setting} is {ours} here, but the earlier member {member} of {group} has {theirs}; \
+         use the same value everywhere, and stop all members before you change it"
+    )]
+    Mismatch { setting: &'static str, ours: usize, theirs: String, group: String, member: String },
+    /// A semaphore with more than one permit has the name of a plain lock.
+    #[error(
+        "{name} is a plain lock, held by {owner}; give the semaphore another name, or use the same limit everywhere"
+    )]
+    PlainLock { name: Name, owner: String },
+    /// The name of a configuration belongs to a process.
+    #[error("{name} is held under a lease; give the configuration another name")]
+    Leased { name: Name },
+    /// An update has lost every race until its deadline. It was not applied.
+    #[error("{name} was not updated, because other writers kept changing it; try again")]
+    Contended { name: Name },
+    /// A configuration does not fit the caller's type, or is not a valid meta.
+    #[error("cannot convert the value of {name} to or from a JSON object")]
+    Json { name: Name, source: serde_json::Error },
+}
+
+impl From<IdentError> for RecipeError {
+    fn from(why: IdentError) -> Self {
+        Self::Client(why.into())
+    }
+}
+
+pub(super) fn require_cp(client: &Client, what: &'static str) -> Result<(), RecipeError> {
+    match client.mode() {
+        Mode::Cp => Ok(()),
+        Mode::Ap => Err(RecipeError::NeedsCp { what }),
+    }
+}
+
+/// Returns whether another attempt, with a new lease, may succeed.
+pub(super) fn may_retry(error: &Error) -> bool {
+    error.is_transient() || matches!(error.refusal(), Some(Refusal::LeaseExpired | Refusal::LeaseUnknown))
+}

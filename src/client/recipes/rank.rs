@@ -1,0 +1,58 @@
+//! The position of a member in a group whose members have to agree on one setting (protocol H5).
+
+use serde_json::{Value, json};
+
+use super::error::RecipeError;
+use crate::{Entry, GroupName, Holder};
+
+/// A number that every member of a group carries in its meta.
+#[derive(Clone, Debug)]
+pub(super) struct SharedSetting {
+    pub group: GroupName,
+    pub key: &'static str,
+    pub value: usize,
+}
+
+/// A member's position in the order of fencing tokens, which is the order of joining.
+pub(super) struct Rank {
+    /// The number of earlier members.
+    pub ahead: usize,
+    /// The number of members that have the same setting, including this one.
+    pub members: usize,
+    /// An earlier member has another setting. It normally fails and leaves, but its setting applies
+    /// if it becomes the oldest first. So this member may not acquire anything meanwhile.
+    pub is_disputed: bool,
+}
+
+impl SharedSetting {
+    pub fn meta(&self) -> String {
+        json!({ self.key: self.value }).to_string()
+    }
+
+    /// Returns the rank of the caller's own member, if the entries include it.
+    ///
+    /// # Errors
+    /// [`RecipeError::Mismatch`] if the oldest member has another setting.
+    pub fn rank(&self, entries: &[Entry], is_own: impl Fn(&Entry) -> bool) -> Result<Option<Rank>, RecipeError> {
+        let mut members = Vec::from_iter(entries.iter().filter(|entry| matches!(entry.holder, Holder::Member(..))));
+        members.sort_by_key(|member| member.token);
+        let Some(ahead) = members.iter().position(|member| is_own(member)) else { return Ok(None) };
+
+        let agrees = |member: &Entry| member.meta.decode().is_ok_and(|meta: Value| meta[self.key] == self.value);
+        let oldest = members[0];
+        if !agrees(oldest) {
+            return Err(RecipeError::Mismatch {
+                setting: self.key,
+                ours: self.value,
+                theirs: oldest.meta.as_str().to_owned(),
+                group: self.group.to_string(),
+                member: oldest.holder_text().to_owned(),
+            });
+        }
+        Ok(Some(Rank {
+            ahead,
+            members: members.iter().filter(|member| agrees(member)).count(),
+            is_disputed: !members[..ahead].iter().all(|member| agrees(member)),
+        }))
+    }
+}

@@ -1,0 +1,278 @@
+//! A fair semaphore: the first N members of a group hold its permits (protocol H5).
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, select_all};
+use tokio::sync::{Notify, SetOnce};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::error::{RecipeError, may_retry, require_cp};
+use super::random;
+use super::rank::SharedSetting;
+use crate::{
+    Client, Election, Entry, Error, Filter, Group, HeldEntry, HeldEntryLoss, Holder, IntoIdent, LocalCopy, Name, Owner,
+    Token,
+};
+
+/// The pause after a failed attempt to join the queue.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How long a waiter that gives up waits for the registry to confirm that it has left the queue.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A semaphore that serves its waiters in order. With a limit of 1 it is a fair lock.
+///
+/// Many tasks can share one value, and each of them gets a permit of its own. A waiter that is
+/// cancelled leaves the queue.
+#[derive(Clone, Debug)]
+#[must_use = "a semaphore does nothing before `acquire`"]
+pub struct Semaphore {
+    client: Client,
+    name: Name,
+    owner: Owner,
+    limit: SharedSetting,
+    ttl: Duration,
+}
+
+/// Why a waiter does not have its permit yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WaitReason {
+    /// So many holders and waiters have come earlier.
+    Queued { ahead: usize },
+    /// No server can apply a request, or a plain lock has the name.
+    Failed(Error),
+    /// No server has shown the waiter its position within the client's timeout.
+    WatchDelayed,
+    /// The waiter has lost its place, and joins the queue again at the back.
+    PlaceLost(HeldEntryLoss),
+}
+
+/// The right to work. Dropping a permit releases it in the background.
+#[derive(Debug)]
+#[must_use = "dropping a permit releases it"]
+pub struct Permit {
+    /// The entries that have to be held. The first of them has the fencing token.
+    entries: Vec<HeldEntry>,
+    conflict: Arc<SetOnce<PermitLoss>>,
+    conflict_watch: JoinSet<()>,
+}
+
+/// Why a permit can no longer be relied on.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PermitLoss {
+    #[error(transparent)]
+    Entry(HeldEntryLoss),
+    #[error("{owner} has taken the semaphore's name as a plain lock; give one of the two another name")]
+    PlainLock { owner: String },
+}
+
+impl Semaphore {
+    /// Refers to a semaphore with `limit` permits. `owner` tells operators who holds or waits.
+    ///
+    /// # Errors
+    /// Fails if the limit is 0, if a name is invalid, or if the client's mode is not `cp`.
+    pub fn new(
+        client: &Client,
+        name: impl IntoIdent<Name>,
+        owner: impl IntoIdent<Owner>,
+        limit: usize,
+    ) -> Result<Self, RecipeError> {
+        require_cp(client, "a semaphore")?;
+        if limit == 0 {
+            return Err(RecipeError::Zero { what: "the limit" });
+        }
+        let name: Name = name.try_into().map_err(Into::<Error>::into)?;
+        let owner = owner.try_into().map_err(Into::<Error>::into)?;
+        let limit = SharedSetting { group: format!("{name}/waiters").parse()?, key: "limit", value: limit };
+        Ok(Self { client: client.clone(), name, owner, limit, ttl: Duration::from_secs(10) })
+    }
+
+    /// Sets how long a permit stays taken if its holder fails. The default is 10 s.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Waits for a permit, even through an outage. Use [`tokio::time::timeout`] to limit the wait.
+    ///
+    /// # Errors
+    /// Fails if waiting cannot help: a server rejects the requests, the semaphore is in use with
+    /// another limit, or the limit is above 1 and a plain lock has the name.
+    pub async fn acquire(&self) -> Result<Permit, RecipeError> {
+        let log = |reason| tracing::info!(name = %self.name, ?reason, "waiting for a permit");
+        Ok(self.acquire_until(pending(), log).await?.expect("the wait is never given up"))
+    }
+
+    /// Returns a permit if one is available without waiting.
+    ///
+    /// # Errors
+    /// Fails like [`Semaphore::acquire`], and also if no server can apply a request.
+    pub async fn try_acquire(&self) -> Result<Option<Permit>, RecipeError> {
+        let has_to_wait = Notify::new();
+        let mut last_reason = None;
+        let on_wait = |reason| {
+            last_reason = Some(reason);
+            has_to_wait.notify_one();
+        };
+        match (self.acquire_until(has_to_wait.notified(), on_wait).await?, last_reason) {
+            (None, Some(WaitReason::Failed(error))) if error.is_transient() => Err(error.into()),
+            (permit, _) => Ok(permit),
+        }
+    }
+
+    /// Waits like [`Semaphore::acquire`], and calls `on_wait` with each reason to wait. If
+    /// `give_up` completes first, leaves the queue within half a second and returns `None`.
+    pub async fn acquire_until(
+        &self,
+        give_up: impl Future<Output = ()>,
+        mut on_wait: impl FnMut(WaitReason),
+    ) -> Result<Option<Permit>, RecipeError> {
+        let mut give_up = pin!(give_up);
+        loop {
+            let place = tokio::select! {
+                place = self.enqueue(&mut on_wait) => place?,
+                () = &mut give_up => return Ok(None),
+            };
+            let result = tokio::select! {
+                biased;
+                () = &mut give_up => Ok(None),
+                loss = place.lost() => {
+                    on_wait(WaitReason::PlaceLost(loss));
+                    continue;
+                }
+                permit = self.wait_for_turn(&place, &mut on_wait) => permit.map(Some),
+            };
+            if let Ok(Some(mut permit)) = result {
+                permit.entries.push(place);
+                // The process may have been paused since its turn came.
+                if permit.is_held() {
+                    return Ok(Some(permit));
+                }
+            } else {
+                // If this fails, the place expires with its lease.
+                let _ = timeout(LEAVE_TIMEOUT, place.resign()).await;
+                return result;
+            }
+        }
+    }
+
+    async fn enqueue(&self, on_wait: &mut impl FnMut(WaitReason)) -> Result<HeldEntry, Error> {
+        let queue = Group::new(&self.client, &self.limit.group)?;
+        loop {
+            let member = format!("{}/{:016x}", self.owner, random(&self.client));
+            match queue.join_once(member, self.limit.meta(), self.ttl).await {
+                Ok(place) => return Ok(place.release_on_drop()),
+                Err(error) if may_retry(&error) => on_wait(WaitReason::Failed(error)),
+                Err(error) => return Err(error),
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Waits until a place is among the first. Returns a permit that still lacks that place.
+    async fn wait_for_turn(
+        &self,
+        place: &HeldEntry,
+        on_wait: &mut impl FnMut(WaitReason),
+    ) -> Result<Permit, RecipeError> {
+        let filter =
+            Filter { names: vec![self.name.clone()], groups: vec![self.limit.group.clone()], ..Filter::default() };
+        let mut copy = self.client.local_copy(filter);
+        let mut reported = None;
+        loop {
+            let entries = tokio::select! {
+                entries = copy.changed() => entries?,
+                () = sleep(self.client.options().timeout), if reported.is_none() => {
+                    on_wait(WaitReason::WatchDelayed);
+                    continue;
+                }
+            };
+            // A copy that includes this waiter's join includes all earlier joins too.
+            let Some(rank) = self.limit.rank(&entries, |member| member.token == place.token())? else { continue };
+            if self.limit.value > 1
+                && let Some(owner) = owner_of_name(&entries)
+            {
+                return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
+            }
+            if rank.ahead < self.limit.value && !rank.is_disputed {
+                break;
+            }
+            if reported.replace(rank.ahead) != Some(rank.ahead) {
+                on_wait(WaitReason::Queued { ahead: rank.ahead });
+            }
+        }
+
+        if self.limit.value == 1 {
+            let election = Election::new(&self.client, &self.name, &self.owner)?.ttl(self.ttl);
+            let name = election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await?;
+            return Ok(Permit::from(name));
+        }
+        let mut permit = Permit::of(Vec::new());
+        permit.conflict_watch.spawn(detect_plain_lock(copy, permit.conflict.clone()));
+        Ok(permit)
+    }
+}
+
+fn owner_of_name(entries: &[Entry]) -> Option<String> {
+    let name = entries.iter().find(|entry| matches!(entry.holder, Holder::Owner(..)))?;
+    Some(name.holder_text().to_owned())
+}
+
+/// Sets the conflict when somebody registers the name, because a plain lock ignores the queue.
+async fn detect_plain_lock(mut copy: LocalCopy, conflict: Arc<SetOnce<PermitLoss>>) {
+    while let Ok(entries) = copy.changed().await {
+        if let Some(owner) = owner_of_name(&entries) {
+            let _ = conflict.set(PermitLoss::PlainLock { owner });
+            return;
+        }
+    }
+}
+
+/// Wraps the name of an election, for code that works under either kind of lock.
+impl From<HeldEntry> for Permit {
+    fn from(entry: HeldEntry) -> Self {
+        Self::of(vec![entry.release_on_drop()])
+    }
+}
+
+impl Permit {
+    fn of(entries: Vec<HeldEntry>) -> Self {
+        Self { entries, conflict: Arc::default(), conflict_watch: JoinSet::new() }
+    }
+
+    /// Returns the fencing token. With a limit above 1, several fencing tokens are valid at a time.
+    pub fn token(&self) -> Token {
+        self.entries[0].token()
+    }
+
+    /// Returns whether the permit can still be relied on. Check this before each step of the work.
+    pub fn is_held(&self) -> bool {
+        !self.conflict.initialized() && self.entries.iter().all(HeldEntry::is_held)
+    }
+
+    /// Returns how long the permit can be relied on without another keep-alive.
+    pub fn remaining(&self) -> Duration {
+        let remaining = self.entries.iter().map(HeldEntry::remaining).min();
+        remaining.filter(|_| !self.conflict.initialized()).unwrap_or_default()
+    }
+
+    /// Waits until the permit is lost, or may be. The holder must then stop immediately.
+    pub async fn lost(&self) -> PermitLoss {
+        let losses = self.entries.iter().map(|entry| Box::pin(entry.lost()));
+        tokio::select! {
+            (loss, ..) = select_all(losses) => PermitLoss::Entry(loss),
+            loss = self.conflict.wait() => loss.clone(),
+        }
+    }
+
+    /// Passes the permit on to the next waiter. If this fails, the permit expires after its ttl.
+    pub async fn release(self) -> Result<(), Error> {
+        let results = join_all(self.entries.into_iter().map(HeldEntry::resign)).await;
+        results.into_iter().try_for_each(|result| result.map(drop))
+    }
+}

@@ -1,0 +1,232 @@
+//! Workers that share a semaphore, a pool of shards and a counter through the real Rust client,
+//! while workers and servers are killed, paused and partitioned (protocol H5, H6).
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use quorate_client::{Client, Error, Permit, RecipeError, Semaphore, Shard, Shards, SharedConfig, Token};
+use rand::RngExt;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use crate::candidates::{DRIFT_PPM_MAX, TTL, disturb, set_links};
+use crate::cluster::client_of;
+use crate::machines::{LinkState, Machine, Process, Random, Simulation, lock, simulate};
+use crate::scenarios::nodes::{Nodes, until};
+use crate::seeds::{seeds, setting};
+
+const WORKERS: usize = 4;
+const SHARDS: usize = 6;
+const FAULTS_DURATION: Duration = Duration::from_secs(30);
+
+/// A mistake of the workers, which one of the checks has to detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum InjectedBug {
+    NeverChecksPermit,
+    NeverChecksShard,
+    IgnoresUnknownOutcome,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Counter {
+    count: u64,
+}
+
+/// What the workers believe. A weak reference dies with the task that works under it.
+#[derive(Default)]
+struct Observed {
+    bug: Option<InjectedBug>,
+    permits: Vec<Weak<Permit>>,
+    permits_by_worker: [usize; WORKERS],
+    shards: Vec<(usize, Weak<Shard>)>,
+    newest_tokens: BTreeMap<usize, Token>,
+    acknowledged_increments: u64,
+    unknown_increments: u64,
+}
+
+type Shared = Arc<Mutex<Observed>>;
+
+impl Observed {
+    /// Judges every worker that would act now if it were scheduled, including paused workers.
+    fn check(&mut self, limit: usize) -> Result<(), String> {
+        self.permits.retain(|permit| permit.strong_count() > 0);
+        self.shards.retain(|(_, shard)| shard.strong_count() > 0);
+
+        let permits = self.permits.iter().filter_map(Weak::upgrade);
+        let holders =
+            permits.filter(|permit| permit.is_held() || self.bug == Some(InjectedBug::NeverChecksPermit)).count();
+        if holders > limit {
+            return Err(format!("{holders} workers hold a permit, and the limit is {limit}"));
+        }
+        for shard in self.shards.iter().filter_map(|(_, shard)| shard.upgrade()) {
+            let is_working = shard.is_held() || self.bug == Some(InjectedBug::NeverChecksShard);
+            if is_working && shard.token() < self.newest_tokens[&shard.index()] {
+                return Err(format!(
+                    "shard {} has an owner with the old fencing token {}",
+                    shard.index(),
+                    shard.token()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn shares(&self) -> [usize; WORKERS] {
+        let mut shares = [0; WORKERS];
+        for (worker, shard) in &self.shards {
+            shares[*worker] += usize::from(shard.upgrade().is_some_and(|shard| shard.is_active()));
+        }
+        shares.sort();
+        shares
+    }
+}
+
+async fn hold_permits(client: Client, worker: usize, limit: usize, observed: Shared, mut random: Random) {
+    let semaphore = Semaphore::new(&client, "slots", "worker", limit).unwrap().ttl(TTL);
+    loop {
+        // Some waiters are cancelled, at any point of their wait.
+        let wait_max = TTL.mul_f64(random.random_range(0.0..2.0_f64).powi(3));
+        let Ok(permit) = timeout(wait_max, semaphore.acquire()).await else { continue };
+        let permit = Arc::new(permit.unwrap());
+        lock(&observed).permits.push(Arc::downgrade(&permit));
+        lock(&observed).permits_by_worker[worker] += 1;
+        sleep(TTL.mul_f64(random.random_range(0.0..1.0))).await;
+    }
+}
+
+async fn own_shards(client: Client, worker: usize, observed: Shared) {
+    let handler = |shard: Shard| {
+        let shard = Arc::new(shard);
+        let mut observed = lock(&observed);
+        let previous = observed.newest_tokens.insert(shard.index(), shard.token());
+        assert!(previous < Some(shard.token()), "{previous:?} came before {shard:?}");
+        observed.shards.push((worker, Arc::downgrade(&shard)));
+        async move {
+            shard.stopping().await;
+            sleep(TTL / 10).await;
+        }
+    };
+    Shards::new(&client, "pool", "worker", SHARDS).unwrap().ttl(TTL).run(handler, pending::<()>()).await.unwrap();
+}
+
+async fn increment(client: Client, observed: Shared) {
+    let counter = SharedConfig::<Counter>::new(&client, "counter").unwrap();
+    loop {
+        // An update counts as unknown until it returns, because the worker may be killed.
+        lock(&observed).unknown_increments += 1;
+        let result = counter.update(|current| Counter { count: current.unwrap_or_default().count + 1 }).await;
+        let is_unknown = matches!(result, Err(RecipeError::Client(Error::Unknown(_))));
+        if !is_unknown || lock(&observed).bug == Some(InjectedBug::IgnoresUnknownOutcome) {
+            lock(&observed).unknown_increments -= 1;
+        }
+        lock(&observed).acknowledged_increments += u64::from(result.is_ok());
+        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Kills a worker or a server, or partitions a server, again and again.
+async fn kill_and_partition(nodes: &Nodes, workers: &[Machine], start: impl Fn(usize), mut random: Random) {
+    loop {
+        sleep(TTL.mul_f64(random.random_range(0.5..2.0))).await;
+        let server = random.random_range(1..=3);
+        let worker = random.random_range(0..WORKERS);
+        match random.random_range(0..3) {
+            0 => {
+                workers[worker].kill();
+                start(worker);
+            }
+            1 => {
+                nodes.kill(server);
+                nodes.start(server);
+            }
+            _ => nodes.cut_off(server),
+        }
+    }
+}
+
+async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>) {
+    let nodes = Nodes::new(&simulation, &test, 3).await;
+    let mut random = simulation.fork();
+    let limit = random.random_range(1..=3);
+    let observed = Arc::new(Mutex::new(Observed { bug, ..Observed::default() }));
+    simulation.always({
+        let observed = observed.clone();
+        move || lock(&observed).check(limit)
+    });
+
+    let workers = Vec::from_iter((0..WORKERS).map(|worker| simulation.add_machine(&format!("worker {worker}"))));
+    let start = |worker: usize| {
+        let mut urls = nodes.urls();
+        urls.rotate_left(worker % 3);
+        let observed = observed.clone();
+        let random = simulation.fork();
+        workers[worker].start(move |process| {
+            let client = client_of(&urls, &process);
+            tokio::spawn(hold_permits(client.clone(), worker, limit, observed.clone(), random));
+            tokio::spawn(own_shards(client.clone(), worker, observed.clone()));
+            tokio::spawn(increment(client, observed));
+            pending()
+        });
+    };
+    for (worker, machine) in workers.iter().enumerate() {
+        machine.set_drift(random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX));
+        start(worker);
+    }
+
+    tokio::select! {
+        _ = join_all(workers.iter().map(|worker| disturb(&*nodes, worker.clone(), simulation.fork()))) => {}
+        () = kill_and_partition(&nodes, &workers, start, random) => {}
+        () = sleep(FAULTS_DURATION) => {}
+    }
+    nodes.heal();
+    for worker in &workers {
+        worker.set_paused(false);
+        set_links(&nodes, worker, LinkState::default());
+    }
+
+    lock(&observed).permits_by_worker = [0; WORKERS];
+    until("the shards are balanced", async || lock(&observed).shares() == [1, 1, 2, 2]).await;
+    for worker in 0..WORKERS {
+        until("the worker gets a permit", async || lock(&observed).permits_by_worker[worker] > 0).await;
+    }
+
+    workers.iter().for_each(Machine::kill);
+    let counter = SharedConfig::<Counter>::new(&client_of(&nodes.urls(), &test), "counter").unwrap();
+    let count = counter.get().await.unwrap().unwrap().count;
+    let Observed { acknowledged_increments: acknowledged, unknown_increments: unknown, .. } = *lock(&observed);
+    assert!(
+        (acknowledged..=acknowledged + unknown).contains(&count),
+        "the counter is {count} after {acknowledged} acknowledged and {unknown} unknown increments"
+    );
+}
+
+fn run(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
+    simulate(seed, async |simulation, test| conduct(simulation, test, bug).await).result
+}
+
+#[test]
+fn seeds_share_permits_shards_and_a_counter() {
+    let began = Instant::now();
+    let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
+    let seeds = seeds().take(setting("QUORATE_SEEDS").unwrap_or(2) as usize);
+    let results = Vec::from_iter(seeds.take_while(|_| began.elapsed() < limit).map(|seed| (seed, run(seed, None))));
+    println!("{} seeds of the recipes have run", results.len());
+    let failed = Vec::from_iter(results.iter().filter(|(_, result)| result.is_err()));
+    assert!(failed.is_empty(), "repeat one with QUORATE_FIRST_SEED and QUORATE_SEEDS=1: {failed:#?}");
+}
+
+#[test]
+#[ignore = "long: runs seeds until each bug is found"]
+fn injected_bugs_of_the_workers_are_detected() {
+    for (bug, symptom) in [
+        (InjectedBug::NeverChecksPermit, "hold a permit"),
+        (InjectedBug::NeverChecksShard, "old fencing token"),
+        (InjectedBug::IgnoresUnknownOutcome, "the counter is"),
+    ] {
+        let failure = (1..=30).find_map(|seed| run(seed, Some(bug)).err());
+        assert!(failure.as_ref().is_some_and(|why| why.contains(symptom)), "{bug:?}: {failure:?}");
+    }
+}

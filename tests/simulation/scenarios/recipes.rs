@@ -1,0 +1,226 @@
+//! The exact behaviour of the Rust client's semaphore, shards, configuration and local copies.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_client::{
+    Client, Election, Error, Group, Mode, PermitLoss, RecipeError, Semaphore, Shard, Shards, SharedConfig,
+};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::nodes::{Nodes, until};
+use super::simulated;
+use crate::machines::{LinkState, lock};
+
+/// Enough for any handover that does not wait for a ttl of 10 s.
+const SECOND: Duration = Duration::from_secs(1);
+
+fn with_client(test: impl AsyncFnOnce(Client)) {
+    simulated(async |simulation, process| {
+        let nodes = Nodes::new(&simulation, &process, 1).await;
+        test(nodes.client_of(&[nodes.url(1)], Mode::Cp)).await;
+    });
+}
+
+fn semaphore(client: &Client, limit: usize) -> Semaphore {
+    Semaphore::new(client, "slots", "worker", limit).unwrap()
+}
+
+#[test]
+fn waiters_are_served_in_order_and_a_cancelled_waiter_delays_nobody() {
+    for limit in [1, 3] {
+        with_client(async |client| {
+            let semaphore = semaphore(&client, limit);
+            let mut permits = join_all((0..limit).map(async |_| semaphore.acquire().await.unwrap())).await;
+            assert!(semaphore.try_acquire().await.unwrap().is_none());
+            for milliseconds in 0..40 {
+                assert!(timeout(Duration::from_millis(milliseconds), semaphore.acquire()).await.is_err());
+            }
+            let mut waiters = Vec::new();
+            for _ in 0..5 {
+                let semaphore = semaphore.clone();
+                waiters.push(tokio::spawn(async move { semaphore.acquire().await.unwrap() }));
+                sleep(SECOND / 5).await;
+            }
+            for waiter in waiters {
+                assert!(!waiter.is_finished());
+                permits.pop();
+                permits.push(timeout(SECOND, waiter).await.unwrap().unwrap());
+            }
+        });
+    }
+}
+
+#[test]
+fn a_removed_holder_loses_its_permit_and_never_rejoins() {
+    for limit in [1, 2] {
+        with_client(async |client| {
+            let permit = semaphore(&client, limit).acquire().await.unwrap();
+            let members = client.all_members("slots/waiters").await.unwrap();
+            client.leave("slots/waiters", members[0].holder_text(), None).await.unwrap();
+            timeout(4 * SECOND, permit.lost()).await.unwrap();
+            sleep(10 * SECOND).await;
+            assert!(!permit.is_held());
+            assert_eq!(client.all_members("slots/waiters").await.unwrap(), []);
+        });
+    }
+}
+
+#[test]
+fn a_later_waiter_with_another_limit_fails_and_fails_nobody_else() {
+    with_client(async |client| {
+        let _first = semaphore(&client, 3).acquire().await.unwrap();
+        for limit in [1, 4] {
+            assert!(matches!(semaphore(&client, limit).acquire().await, Err(RecipeError::Mismatch { .. })));
+        }
+        client.join("slots/waiters", "slow").meta(r#"{"limit":1}"#).send().await.unwrap();
+        assert!(semaphore(&client, 3).try_acquire().await.unwrap().is_none());
+        client.leave("slots/waiters", "slow", None).await.unwrap();
+        assert!(semaphore(&client, 3).try_acquire().await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn a_semaphore_and_a_plain_lock_never_run_side_by_side_unnoticed() {
+    with_client(async |client| {
+        let election = Election::new(&client, "slots", "plain").unwrap();
+        let permit = semaphore(&client, 2).acquire().await.unwrap();
+        let plain = election.try_now().await.unwrap();
+        assert!(matches!(timeout(SECOND, permit.lost()).await, Ok(PermitLoss::PlainLock { .. })));
+        permit.release().await.unwrap();
+
+        assert!(matches!(semaphore(&client, 2).acquire().await, Err(RecipeError::PlainLock { .. })));
+        assert!(semaphore(&client, 1).try_acquire().await.unwrap().is_none());
+        plain.resign().await.unwrap();
+        let permit = semaphore(&client, 1).acquire().await.unwrap();
+        assert_eq!(client.is_current("slots", permit.token()).await, Ok(true));
+    });
+}
+
+/// The running handlers of a pool, and the number of handlers that were started.
+#[derive(Clone, Default)]
+struct Pool(Arc<Mutex<(BTreeMap<usize, usize>, usize)>>);
+
+impl Pool {
+    /// Starts a worker, which stops when the result is dropped. Its handlers are slow to stop.
+    fn add_worker(&self, client: &Client, worker: usize) -> oneshot::Sender<()> {
+        let shards = Shards::new(client, "pool", "worker", 12).unwrap();
+        let pool = self.clone();
+        let (stop, stopped) = oneshot::channel();
+        let handler = move |shard: Shard| {
+            let pool = pool.clone();
+            async move {
+                assert_eq!(lock(&pool.0).0.insert(shard.index(), worker), None, "two handlers overlap");
+                lock(&pool.0).1 += 1;
+                shard.stopping().await;
+                sleep(SECOND).await;
+                assert!(shard.is_held());
+                lock(&pool.0).0.remove(&shard.index());
+            }
+        };
+        tokio::spawn(async move { shards.run(handler, stopped).await.unwrap() });
+        stop
+    }
+
+    /// Returns the share of each worker, and the number of handlers started since the last call.
+    async fn state_after(&self, time: Duration) -> ([usize; 5], usize) {
+        sleep(time).await;
+        let (owners, starts) = &mut *lock(&self.0);
+        let shares = std::array::from_fn(|worker| owners.values().filter(|owner| **owner == worker).count());
+        (shares, std::mem::take(starts))
+    }
+}
+
+#[test]
+fn few_shards_move_and_only_after_their_handlers_have_stopped() {
+    with_client(async |client| {
+        let pool = Pool::default();
+        let mut workers = Vec::new();
+        let steps = [
+            ([12, 0, 0, 0, 0], 12),
+            ([6, 6, 0, 0, 0], 6),
+            ([4, 4, 4, 0, 0], 4),
+            ([3, 3, 3, 3, 0], 3),
+            ([3, 3, 2, 2, 2], 2),
+        ];
+        for (worker, expected) in steps.into_iter().enumerate() {
+            workers.push(pool.add_worker(&client, worker));
+            assert_eq!(pool.state_after(2 * SECOND).await, expected);
+        }
+        drop(workers.remove(0));
+        assert_eq!(pool.state_after(2 * SECOND).await, ([0, 3, 3, 3, 3], 3));
+
+        let other_count = Shards::new(&client, "pool", "other", 16).unwrap();
+        let result = other_count.run(async |_| panic!("it has got a shard"), pending::<()>()).await;
+        assert!(matches!(result, Err(RecipeError::Mismatch { .. })));
+        assert_eq!(pool.state_after(2 * SECOND).await, ([0, 3, 3, 3, 3], 0));
+
+        // The loss of one shard restarts only that shard's handler.
+        lock(&pool.0).0.remove(&7);
+        client.unregister("pool/shards/7", None).await.unwrap();
+        assert_eq!(pool.state_after(5 * SECOND).await, ([0, 3, 3, 3, 3], 1));
+    });
+}
+
+#[test]
+fn concurrent_updates_are_all_applied_and_reach_a_local_copy() {
+    with_client(async |client| {
+        let config = SharedConfig::<Value>::new(&client, "settings").unwrap();
+        let mut copy = config.watch().await.unwrap();
+        assert_eq!(copy.get().unwrap(), None);
+        let increment =
+            |old: Option<Value>| json!({ "count": old.map_or(0, |old| old["count"].as_u64().unwrap()) + 1 });
+        join_all((0..50).map(async |_| config.update(increment).await.unwrap())).await;
+        sleep(SECOND).await;
+        // The reader has missed 49 values, and gets the newest one.
+        assert_eq!(copy.changed().await.unwrap(), Some(json!({ "count": 50 })));
+
+        assert!(matches!(config.update(|_| json!(7)).await, Err(RecipeError::Json { .. })));
+        let in_ap = SharedConfig::new(&client.with_mode(Mode::Ap), "settings").unwrap();
+        assert!(matches!(in_ap.update(increment).await, Err(RecipeError::NeedsCp { .. })));
+    });
+}
+
+#[test]
+fn an_update_whose_response_is_lost_is_applied_once() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let config = SharedConfig::new(&nodes.client_of(&[nodes.url(1)], Mode::Cp), "settings").unwrap();
+        let responses = (nodes.machine(1).ip(), test.machine().ip());
+        let update = config.update(|_| {
+            simulation.set_links([(responses, LinkState { delay_ms: 5_000, ..LinkState::default() })]);
+            json!({ "count": 1 })
+        });
+        assert!(matches!(update.await, Err(RecipeError::Client(Error::Unknown(_)))));
+        simulation.set_links([(responses, LinkState::default())]);
+        assert_eq!(config.get().await.unwrap(), Some(json!({ "count": 1 })));
+    });
+}
+
+#[test]
+fn in_ap_a_member_starts_during_an_outage_and_keeps_its_newest_meta() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let group = Group::new(&nodes.client_of(&[nodes.url(1)], Mode::Ap), "web").unwrap();
+        let lists_only =
+            async |meta: &str| group.members().await.is_ok_and(|all| all.len() == 1 && all[0].meta.as_str() == meta);
+        nodes.kill(1);
+        assert!(group.try_join("a", "{}", 10 * SECOND).await.is_err());
+        group.join("gone", "{}", 10 * SECOND).await.unwrap().leave().await.unwrap();
+        let member = group.join("a", "{}", 10 * SECOND).await.unwrap();
+        nodes.start(1);
+        until("the member has joined", async || lists_only("{}").await).await;
+
+        let typing = r#"{"typing":true}"#;
+        member.set_meta(typing).unwrap();
+        until("the meta has changed", async || lists_only(typing).await).await;
+        nodes.kill(1);
+        nodes.start(1);
+        until("the member is restored", async || lists_only(typing).await).await;
+    });
+}
