@@ -10,7 +10,8 @@ from .election import Election, Leader
 from .entry import Change, Entry, Event
 from .errors import Error, LeaseLost, NoAnswer, NotApplied, OutcomeUnknown, Refused
 from .group import Group, GroupWatch, Membership
-from .lease import Lease, end_process
+from .lease import Lease
+from .losses import end_process
 from .watch import Watch
 
 __all__ = [

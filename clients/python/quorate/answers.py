@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from .connection import Answer, Broken, Request, Standing
 from .entry import Entry
@@ -37,6 +38,29 @@ class Reply(Generic[T]):
         if isinstance(self.result, Refused):
             raise self.result
         return self.result
+
+
+class KeptAlive(NamedTuple):
+    """The answer to a keep-alive."""
+
+    expires_in: float
+    digest: int
+    #: The sent tokens that the lease will never hold again.
+    ended: set[str]
+    #: `ap`: the sent tokens that this server does not show, and has not seen end.
+    unconfirmed: list[str]
+    #: `ap`: each lost conflict, as the record's id, the name, the loser's token and the winner.
+    conflicts: list[tuple[str, str, str, str]]
+
+    @classmethod
+    def read(cls, body: Mapping[str, Any]) -> KeptAlive:
+        conflicts = [
+            (lost["id"], lost["name"], lost["loser"]["token"], lost["winner"]["owner"])
+            for lost in body.get("lost", [])
+        ]
+        ended, unconfirmed = set(body.get("ended", [])), body.get("unconfirmed", [])
+        digest = int(body["digest"], 16)
+        return cls(body["expires_in_ms"] / 1000, digest, ended, unconfirmed, conflicts)
 
 
 def problem(request: Request, answer: Answer, endpoint: str) -> Error:

@@ -14,7 +14,8 @@ from .aio import Block, Stop
 from .background import log
 from .entry import Entry, Meta, Token, name_path
 from .errors import Error, LeaseLost, Refused
-from .lease import LEASE_GONE, Lease, name_lost
+from .lease import LEASE_GONE, Lease
+from .losses import name_lost
 
 if TYPE_CHECKING:
     from types import TracebackType

@@ -11,7 +11,8 @@ from .background import log
 from .bindings import Binding
 from .connection import segment
 from .entry import Change, Entry, Meta
-from .lease import Lease, closed
+from .lease import Lease
+from .losses import closed
 
 if TYPE_CHECKING:
     from .client import Client

@@ -9,16 +9,15 @@ import math
 import os
 import random
 import secrets
-import select
 import threading
 import time
 from collections import deque
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable
 from urllib.parse import unquote
 
 from . import background
-from .answers import Reply
+from .answers import KeptAlive, Reply
 from .background import log
 from .bindings import Binding, Bindings
 from .broadcast import Broadcast
@@ -26,6 +25,7 @@ from .connection import Request, Standing, encode, segment
 from .endpoints import SEARCH_TIMEOUT, SEARCH_WAIT_MAX
 from .entry import Entry, Meta, Token, is_older, member_path, name_path
 from .errors import Error, LeaseLost, Refused
+from .losses import closed, end_process, expired, name_lost
 from .validity import KEEP_ALIVE_PERIOD_MAX, KEEP_ALIVES, Validity, now
 
 if TYPE_CHECKING:
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
 NAP_MAX = 1.0
 #: The most tokens that a server checks in one keep-alive.
 TOKENS_MAX = 1000
-#: The longest that `end_process` waits for its line, if standard error seemed ready for it.
-LAST_LINE_TIMEOUT = 0.05
 #: The longest pause after a call that failed, and so until a restart of all servers is noticed.
 RETRY_MAX = 1.0
 #: The longest that ending former grants delays the notice that a name is lost.
@@ -476,11 +474,11 @@ class Lease:
             if not any(binding.entry.name for binding in self._bound.absent()):
                 self._valid_until = self._validity.until
 
-    def _send_keep_alive(self, tokens: list[str]) -> Reply[_KeptAlive]:
+    def _send_keep_alive(self, tokens: list[str]) -> Reply[KeptAlive]:
         body = {key: values for key, values in [("tokens", tokens), ("seen", self._seen)] if values}
         request = Request("POST", f"leases/{segment(self.id)}/keepalive", body or None)
         timeout = self._validity.remaining(now()) or None
-        reply = self._client.call_timed(request, _KeptAlive.read, timeout)
+        reply = self._client.call_timed(request, KeptAlive.read, timeout)
         kept = reply.result
         if isinstance(kept, Refused):
             return reply
@@ -576,54 +574,6 @@ class Lease:
                 return
         # It was released meanwhile.
         self._end(binding.path, entry)
-
-
-def expired() -> LeaseLost:
-    return LeaseLost("lease_expired", "The lease could not be kept alive in time.")
-
-
-def closed() -> LeaseLost:
-    return LeaseLost("lease_closed", "The lease was closed.")
-
-
-def name_lost(name: str, how: str) -> LeaseLost:
-    return LeaseLost("name_lost", f"The name {name!r} {how}.")
-
-
-def end_process(lost: LeaseLost) -> None:
-    """Ends this process at once with exit code 2, without any cleanup. For `on_lost`, if the work
-    cannot be interrupted in any other way. Says why if standard error has room for it."""
-    try:
-        if select.select([], [2], [], 0)[1]:
-            line = f"{lost} This process ends."
-            background.start("exit", lambda: background.write_to_stderr(line)).join(
-                LAST_LINE_TIMEOUT
-            )
-    finally:
-        os._exit(2)
-
-
-class _KeptAlive(NamedTuple):
-    """The answer to a keep-alive."""
-
-    expires_in: float
-    digest: int
-    #: The sent tokens that the lease will never hold again.
-    ended: set[str]
-    #: `ap`: the sent tokens that this server does not show, and has not seen end.
-    unconfirmed: list[str]
-    #: `ap`: each lost conflict, as the record's id, the name, the loser's token and the winner.
-    conflicts: list[tuple[str, str, str, str]]
-
-    @classmethod
-    def read(cls, body: Mapping[str, Any]) -> _KeptAlive:
-        conflicts = [
-            (lost["id"], lost["name"], lost["loser"]["token"], lost["winner"]["owner"])
-            for lost in body.get("lost", [])
-        ]
-        ended, unconfirmed = set(body.get("ended", [])), body.get("unconfirmed", [])
-        digest = int(body["digest"], 16)
-        return cls(body["expires_in_ms"] / 1000, digest, ended, unconfirmed, conflicts)
 
 
 def _read_created(body: Mapping[str, Any]) -> tuple[str, float]:

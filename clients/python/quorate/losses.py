@@ -1,0 +1,35 @@
+"""The reasons why a lease or an entry is lost, and a callback that ends the process."""
+
+import os
+import select
+
+from . import background
+from .errors import LeaseLost
+
+#: The longest that `end_process` waits for its line, if standard error seemed ready for it.
+LAST_LINE_TIMEOUT = 0.05
+
+
+def expired() -> LeaseLost:
+    return LeaseLost("lease_expired", "The lease could not be kept alive in time.")
+
+
+def closed() -> LeaseLost:
+    return LeaseLost("lease_closed", "The lease was closed.")
+
+
+def name_lost(name: str, how: str) -> LeaseLost:
+    return LeaseLost("name_lost", f"The name {name!r} {how}.")
+
+
+def end_process(lost: LeaseLost) -> None:
+    """Ends this process at once with exit code 2, without any cleanup. For `on_lost`, if the work
+    cannot be interrupted in any other way. Says why if standard error has room for it."""
+    try:
+        if select.select([], [2], [], 0)[1]:
+            line = f"{lost} This process ends."
+            background.start("exit", lambda: background.write_to_stderr(line)).join(
+                LAST_LINE_TIMEOUT
+            )
+    finally:
+        os._exit(2)
