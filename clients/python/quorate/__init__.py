@@ -5,32 +5,49 @@ with quorate.Client("http://127.0.0.1:7401").election("scheduler", owner="worker
         work(leader.token)
 """
 
+from .aio import Stop
+from .block import LeaseBlock
 from .client import Client
+from .config import Config, ConfigWatch
 from .election import Election, Leader
-from .entry import Change, Entry, Event
-from .errors import Error, LeaseLost, NoAnswer, NotApplied, OutcomeUnknown, Refused
-from .group import Group, GroupWatch, Membership
+from .entry import Change, Entry, Event, Meta, Token
+from .errors import Error, Incompatible, LeaseLost, NoAnswer, NotApplied, OutcomeUnknown, Refused
+from .group import Group, Membership
 from .lease import Lease
 from .losses import end_process
+from .semaphore import Permit, Semaphore
+from .shards import Shard, Shards
+from .view import View
 from .watch import Watch
 
 __all__ = [
     "Change",
     "Client",
+    "Config",
+    "ConfigWatch",
     "Election",
     "Entry",
     "Error",
     "Event",
     "Group",
-    "GroupWatch",
+    "Incompatible",
     "Leader",
     "Lease",
+    "LeaseBlock",
     "LeaseLost",
     "Membership",
+    "Meta",
     "NoAnswer",
     "NotApplied",
     "OutcomeUnknown",
+    "Permit",
     "Refused",
+    "Semaphore",
+    "Shard",
+    "Shards",
+    "Stop",
+    "Token",
+    "View",
     "Watch",
     "end_process",
 ]

@@ -79,7 +79,9 @@ class Block(Generic[Held]):
         self._closed: _Result[None] = _Result()
         #: How often this block has cancelled the task, and how often others had before the block.
         self._cancels = 0
-        self._earlier_cancels = self._task.cancelling() if sys.version_info >= (3, 11) else 0
+        self._earlier_cancels = 0
+        if sys.version_info >= (3, 11):
+            self._earlier_cancels = self._task.cancelling()
         self._thread = background.start("block", lambda: self._hold(acquire))
 
     async def enter(self) -> Held:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from .entry import Entry, Token
+from .entry import Entry, Token, entry_path
+from .errors import LeaseLost
+from .losses import entry_lost
+
+#: Maximum number of loss reasons that a lease remembers. Older losses get a generic reason.
+LOSSES_MAX = 1000
 
 
 @dataclass(eq=False)
@@ -23,6 +29,17 @@ class Binding:
     token: Token | None = None
     #: Every token that it has had, with its lease. The user may know only the first.
     tokens: dict[Token, str] = field(default_factory=dict)
+    #: Whether the whole lease is lost together with this entry.
+    is_required: bool = False
+    #: Whether the registry may have an older meta than `body`.
+    is_outdated: bool = False
+    #: The thread that bound the entry first.
+    thread: threading.Thread = field(default_factory=threading.current_thread)
+
+    @property
+    def is_pending(self) -> bool:
+        """True if the entry has to be written to the registry again."""
+        return self.token is None or self.is_outdated
 
 
 class Bindings:
@@ -34,9 +51,28 @@ class Bindings:
     def __init__(self) -> None:
         self.by_path: dict[str, Binding] = {}
         self.digest = 0
+        self._losses: dict[Token, LeaseLost] = {}
+
+    def find(self, path: str, token: Token) -> Binding | None:
+        """Returns the binding that has or had this token, unless it was released or lost."""
+        binding = self.by_path.get(path)
+        return binding if binding and str(token) in map(str, binding.tokens) else None
+
+    def loss(self, entry: Entry) -> LeaseLost | None:
+        """Returns why an entry is permanently gone, or None if it is still bound."""
+        if self.find(entry_path(entry), entry.token):
+            return None
+        return self._losses.get(entry.token) or entry_lost(entry, "is not held by this lease")
+
+    def lose(self, binding: Binding, reason: LeaseLost) -> None:
+        """Removes a binding, and remembers the reason for `loss`."""
+        self.remove(binding)
+        self._losses.update(dict.fromkeys(binding.tokens, reason))
+        while len(self._losses) > LOSSES_MAX:
+            del self._losses[next(iter(self._losses))]
 
     def has(self, binding: Binding) -> bool:
-        """Returns false if the binding was released."""
+        """Returns false if the binding was released or lost."""
         return self.by_path.get(binding.path) is binding
 
     def believe(self, binding: Binding, token: Token | None) -> None:
@@ -58,8 +94,8 @@ class Bindings:
         return {str(one.token): one for one in self.by_path.values() if one.token is not None}
 
     def absent(self) -> list[Binding]:
-        """Returns the bindings that the lease does not hold at present, names first."""
-        absent = [one for one in self.by_path.values() if one.token is None]
+        """Returns the bindings that the lease does not hold with their meta, names first."""
+        absent = [one for one in self.by_path.values() if one.is_pending]
         return sorted(absent, key=lambda one: not one.entry.name)
 
 

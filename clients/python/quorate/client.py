@@ -5,20 +5,25 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import socket
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
 from .answers import TITLES, UNREADABLE, Reply, failure, problem, weight
+from .config import Config
 from .connection import Broken, Endpoint, Origin, Request, Standing, segment, tls_context
 from .election import Election
 from .endpoints import Endpoints
 from .entry import Entry, Meta, Token, member_path, name_path
 from .errors import Error, LeaseLost, NoAnswer, Refused
 from .group import Group
-from .lease import Lease
+from .lease import LEASE_GONE, Lease
+from .semaphore import Semaphore
+from .shards import Shards
 from .validity import now
+from .view import View
 from .watch import Watch
 
 T = TypeVar("T")
@@ -55,6 +60,9 @@ class Client:
         urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
         if not urls:
             raise ValueError("a client needs at least one endpoint")
+        if credential and not (credential.isascii() and credential.isprintable()):
+            # The error of http.client would print the access token.
+            raise ValueError("credential may have printable ASCII only: strip any line break")
         headers = {"Authorization": f"Bearer {credential}"} if credential else {}
         if cluster_id:
             if not all("!" <= character <= "~" for character in cluster_id):
@@ -86,16 +94,29 @@ class Client:
         *,
         meta: Meta | None = None,
         takeover: bool = False,
+        if_match: str | None = None,
+        if_absent: bool = False,
+        timeout: float | None = None,
     ) -> Entry:
         """Registers a name until it is unregistered. `Lease.register` does it for as long as this
-        process lives."""
-        path = name_path(name) + ("?takeover=true" if takeover else "")
-        body = {"owner": owner, "meta": meta or {}}
-        return self.call(Request("PUT", path, body, is_repeatable=False), Entry.read)
+        process lives.
 
-    def whereis(self, name: str) -> Entry | None:
+        With `if_match`, the entry must still have that `revision`. With `if_absent`, the name must
+        not exist. Otherwise `Refused` is raised, with the code `revision_stale` or `name_exists`.
+        """
+        path = name_path(name) + ("?takeover=true" if takeover else "")
+        body = {"owner": owner, "meta": dict(meta or {})}
+        headers = {}
+        if if_match is not None:
+            headers["If-Match"] = f'"{if_match}"'
+        if if_absent:
+            headers["If-None-Match"] = "*"
+        request = Request("PUT", path, body, headers, is_repeatable=False)
+        return self.call(request, Entry.read, timeout)
+
+    def whereis(self, name: str, *, timeout: float | None = None) -> Entry | None:
         """Returns the entry of a name, if it has an owner."""
-        return self.get(name_path(name))
+        return self.get(name_path(name), timeout)
 
     def unregister(self, name: str, token: Token) -> bool:
         """Ends the registration with this token, and never a later one. Returns false if it had
@@ -140,6 +161,35 @@ class Client:
         """Returns a group, to join it or to see who is in it."""
         return Group(self, name)
 
+    def semaphore(
+        self, name: str, limit: int, *, owner: str | None = None, ttl: float = 10.0
+    ) -> Semaphore:
+        """Returns a fair semaphore with `limit` permits. `owner` labels this process in the
+        registry, and is the host name by default. Requires `cp`."""
+        return Semaphore(self, name, limit, owner or socket.gethostname(), ttl)
+
+    def shards(
+        self, pool: str, count: int, *, worker: str | None = None, ttl: float = 10.0
+    ) -> Shards:
+        """Returns one worker of a pool that shares `count` shards. `worker` labels this process in
+        the registry, and is the host name by default. Requires `cp`."""
+        return Shards(self, pool, count, worker or socket.gethostname(), ttl)
+
+    def config(self, name: str) -> Config:
+        """Returns the shared configuration that is stored under a name."""
+        return Config(self, name)
+
+    def view(
+        self,
+        *,
+        names: Iterable[str] = (),
+        name_prefixes: Iterable[str] = (),
+        groups: Iterable[str] = (),
+        group_prefixes: Iterable[str] = (),
+    ) -> View:
+        """Returns a local copy of these names and groups, or of everything, that stays current."""
+        return View(self, _filters(names, name_prefixes, groups, group_prefixes))
+
     def watch(
         self,
         *,
@@ -152,14 +202,16 @@ class Client:
     ) -> Watch:
         """Watches these names and groups, or everything. `initial`: first their present state.
         `position`: first what changed since that `position` of another watch."""
-        keys = {"name": names, "name_prefix": name_prefixes}
-        keys.update({"group": groups, "group_prefix": group_prefixes})
-        wanted = [
-            (key, text)
-            for key, texts in keys.items()
-            for text in ([texts] if isinstance(texts, str) else texts)
-        ]
+        wanted = _filters(names, name_prefixes, groups, group_prefixes)
         return Watch(self, wanted, initial, position)
+
+    def is_transient(self, error: Error) -> bool:
+        """Returns true if a later attempt may succeed, if necessary with a new lease."""
+        # Waiting does not help if every endpoint belongs to another cluster.
+        codes = [cause.code for cause in (error, *error.others)]
+        if codes.count("wrong_cluster") >= len(self.endpoints):
+            return False
+        return error.retryable or error.code in (*LEASE_GONE, "name_lost", "member_lost")
 
     def get(self, path: str, timeout: float | None = None) -> Entry | None:
         """Returns the entry at a path, if there is one."""
@@ -262,3 +314,12 @@ class Client:
         timeout_ms = int(1000 * min(timeout - min(timeout / 10, 0.1), SERVER_TIMEOUT_MAX))
         separator = "&" if "?" in path else "?"
         return f"/v1/{self.mode}/{path}{separator}timeout_ms={max(timeout_ms, 1)}"
+
+
+def _filters(*selections: Iterable[str]) -> list[tuple[str, str]]:
+    """Returns the query parameters of a watch."""
+    return [
+        (key, text)
+        for key, texts in zip(["name", "name_prefix", "group", "group_prefix"], selections)
+        for text in ([texts] if isinstance(texts, str) else texts)
+    ]

@@ -120,10 +120,16 @@ class Origin(NamedTuple):
     tls: ssl.SSLContext | None
     headers: Mapping[str, str]
 
+    def __repr__(self) -> str:
+        # The headers contain the access token.
+        return f"<Origin {self.url}>"
+
     @classmethod
     def parse(cls, url: str, tls: ssl.SSLContext | None, headers: Mapping[str, str]) -> Origin:
+        if "@" in url:
+            raise ValueError("an endpoint must not contain a user or password: pass credential=")
         parts = urlsplit(url)
-        is_address = parts.path in ("", "/") and not parts.query and "@" not in parts.netloc
+        is_address = parts.path in ("", "/") and not parts.query
         if parts.scheme not in ("http", "https") or not parts.hostname or not is_address:
             raise ValueError(f"{url!r} is not http://HOST:PORT or https://HOST:PORT")
         is_secure = parts.scheme == "https"

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import random
 import time
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Callable
 
-from .aio import Block, Stop
+from .aio import Stop
 from .background import log
+from .block import LeaseBlock
 from .entry import Entry, Meta, Token, name_path
 from .errors import Error, LeaseLost, Refused
-from .lease import LEASE_GONE, Lease
-from .losses import name_lost
+from .lease import Lease
 
 if TYPE_CHECKING:
-    from types import TracebackType
-
     from .bindings import Binding
     from .client import Client
 
@@ -32,7 +28,6 @@ RETURN_MAX = 7.0
 class Leader(Lease):
     """The lease of a process that holds a name."""
 
-    _name: str
     _binding: Binding
 
     @property
@@ -46,12 +41,8 @@ class Leader(Lease):
         `ap` it changes each time that the name is registered again."""
         return self.entry.token
 
-    def _on_release(self, binding: Binding) -> None:
-        if binding.entry.name == self._name:
-            self._lose(name_lost(self._name, "was unregistered by this process"))
 
-
-class Election:
+class Election(LeaseBlock[Leader]):
     """A candidate for a name, for one `with` or `async with` block at a time. Candidates that
     wait are not served in order.
 
@@ -68,15 +59,12 @@ class Election:
         meta: Meta | None,
         on_lost: Callable[[LeaseLost], object] | None,
     ) -> None:
+        super().__init__(self._campaign, on_lost)
         self.name = name
         self.owner = owner
         self._client = client
         self._ttl = ttl
         self._meta = meta
-        self._on_lost = on_lost
-        self._is_in_use = False
-        self._leader: Leader
-        self._block: Block[Leader]
 
     def __repr__(self) -> str:
         return f"<Election {self.name!r}, owner {self.owner!r}>"
@@ -90,70 +78,16 @@ class Election:
         trying. Raises `TimeoutError` after `timeout` seconds."""
         return self._hand_over(self._campaign(Stop(), timeout))
 
-    def __enter__(self) -> Leader:
-        with self._entering():
-            self._leader = self.campaign()
-            return self._leader
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._is_in_use = False
-        self._leader.__exit__(kind, error, trace)
-
-    async def __aenter__(self) -> Leader:
-        with self._entering():
-            while True:
-                self._block = Block(self._campaign)
-                self._leader = await self._block.enter()
-                # The name may have been won and lost while the loop was blocked.
-                if self._leader.valid:
-                    self._leader.when_lost(self._block.cancel_body)
-                    return self._hand_over(self._leader)
-                await self._block.exit(None)
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._is_in_use = False
-        lost = self._leader._error_at_exit()
-        is_own_cancellation = await self._block.exit(error)
-        if lost and (error is None or is_own_cancellation):
-            raise lost from None
-
-    @contextlib.contextmanager
-    def _entering(self) -> Iterator[None]:
-        if self._is_in_use:
-            raise RuntimeError("this election is in use: create one for each block")
-        self._is_in_use = True
-        try:
-            yield
-        except BaseException:
-            self._is_in_use = False
-            raise
-
-    def _hand_over(self, leader: Leader) -> Leader:
-        if self._on_lost:
-            leader.when_lost(self._on_lost)
-        return leader
-
     def _try(self, deadline: float) -> Leader:
         leader = Leader(self._client, self._ttl, deadline - time.monotonic())
         try:
-            leader._name = self.name
-            path, body = name_path(self.name), leader._body(self._meta, owner=self.owner)
-            leader._bind(path, body, deadline - time.monotonic())
-            leader._binding = leader._bound.by_path[path]
+            timeout = deadline - time.monotonic()
+            leader.register(self.name, self.owner, meta=self._meta, required=True, timeout=timeout)
+            leader._binding = leader._bound.by_path[name_path(self.name)]
             leader.check()
         except BaseException:
             # What was perhaps granted is given up.
-            leader._close_soon()
+            leader.close(timeout=0)
             raise
         return leader
 
@@ -167,12 +101,7 @@ class Election:
                 return self._try(deadline if timeout else math.inf)
             except Error as raised:
                 error = raised
-            is_lease_gone = error.code in (*LEASE_GONE, "name_lost")
-            if not (error.current or error.retryable or is_lease_gone):
-                raise error
-            # Waiting does not help if every endpoint belongs to another cluster.
-            codes = [cause.code for cause in (error, *error.others)]
-            if codes.count("wrong_cluster") >= len(self._client.endpoints):
+            if not error.current and not self._client.is_transient(error):
                 raise error
             reason = f"{error.current.owner!r} has the name" if error.current else str(error)
             is_silent = time.monotonic() < say_at

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Union
 
-from .connection import segment
+from .connection import encode, segment
 
 #: Names one grant. In `cp` a number that grows with each grant; in `ap` an opaque text.
 Token = Union[int, str]
@@ -27,6 +28,8 @@ class Entry:
     token: Token
     #: When it was registered or joined, in UTC.
     since: str
+    #: An opaque version for `if_match`. Unlike the fencing token, it changes with the meta.
+    revision: str = ""
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Entry:
@@ -40,6 +43,7 @@ class Entry:
             lease=body["lease"],
             token=read_token(body["token"]),
             since=body["registered_at"] if "name" in body else body["joined_at"],
+            revision=body.get("revision", ""),
         )
 
     def __repr__(self) -> str:
@@ -81,6 +85,16 @@ class Event:
     kind: str
     entries: tuple[Entry, ...] = ()
     changes: tuple[Change, ...] = ()
+
+
+def copy_meta(meta: Meta | None) -> Meta:
+    """Returns a deep copy that the caller cannot change. Raises `TypeError` unless it is JSON."""
+    copy: Meta = json.loads(encode(dict(meta or {})))
+    return copy
+
+
+def entry_path(entry: Entry) -> str:
+    return name_path(entry.name) if entry.name else member_path(entry.group, entry.member)
 
 
 def name_path(name: str) -> str:

@@ -67,7 +67,14 @@ class NoAnswer(Error):
 
 
 class LeaseLost(Error):
-    """A lease is not valid: another process may hold what was bound to it.
+    """A lease or one of its entries is not valid, so another process may hold the entry.
 
-    `code` is `name_lost` if one of its names was unregistered, taken over or lost in a conflict.
+    `code` is `name_lost` if a name was unregistered, taken over or lost in a conflict, and
+    `member_lost` if a membership was removed.
     """
+
+
+class Incompatible(Error):
+    """Other processes use the same semaphore, pool or name in a different way."""
+
+    outcome = "not_applied"

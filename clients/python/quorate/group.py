@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+import math
+import random
+import threading
+import time
 from typing import TYPE_CHECKING
 
-from . import aio
+from . import aio, background
 from .background import log
 from .bindings import Binding
 from .connection import segment
-from .entry import Change, Entry, Meta
-from .lease import Lease
+from .entry import Entry, Meta, copy_meta, entry_path
+from .errors import Error
+from .lease import RETRY_MAX, Lease
 from .losses import closed
 
 if TYPE_CHECKING:
     from .client import Client
-    from .watch import Watch
+    from .view import View
 
 #: A membership that needs a block says so if none has begun after so many seconds.
 UNUSED_MAX = 1.0
@@ -36,6 +40,8 @@ class Group:
         """Joins, and stays in the group until the membership is closed. If this process dies or is
         cut off, the member leaves after `ttl` seconds.
 
+        If the registry is unavailable in `ap`, the member joins later, in the background.
+
         In a thread that runs an event loop this call must not wait. There the member joins when
         the `async with` or `with` block begins.
         """
@@ -45,74 +51,9 @@ class Group:
         """Returns all members, in byte order."""
         return list(self._client.pages(f"groups/{segment(self.name)}/members?", "members"))
 
-    def watch(self) -> GroupWatch:
-        """Returns the members now, and again after each change."""
-        return GroupWatch(self._client.watch(groups=[self.name], initial=True))
-
-
-class GroupWatch:
-    """The members of a group, now and after each change. Iterate with `for` or `async for`.
-
-    An unsure server may lack live members: they have moved to other servers, or are not back yet
-    after a restart of all. So a member that has not left on purpose stays listed until a sure
-    server lacks it.
-    """
-
-    def __init__(self, watch: Watch) -> None:
-        self._watch = watch
-        #: Each entry comes with the text of its meta, because `1 == True` would hide a change.
-        self._members: dict[str, tuple[Entry, str]] = {}
-        self._returned: dict[str, tuple[Entry, str]] | None = None
-        #: The members that the server does not show.
-        self._missing: set[str] = set()
-        self._is_sure = True
-        self._is_synced = False
-
-    def __iter__(self) -> GroupWatch:
-        return self
-
-    def __aiter__(self) -> AsyncIterator[list[Entry]]:
-        return aio.iterate(lambda: next(self, None), self.close)
-
-    def __next__(self) -> list[Entry]:
-        for event in self._watch:
-            if event.kind == "resync":
-                self._members = dict(self._returned or {})
-                self._missing, self._is_synced = set(self._members), False
-            elif event.kind == "synced":
-                self._is_synced = True
-            elif event.kind in ("sure", "unsure"):
-                self._is_sure = event.kind == "sure"
-            for entry in event.entries:
-                self._put(entry)
-            for change in event.changes:
-                self._apply(change)
-            if not self._is_synced:
-                continue
-            while self._is_sure and self._missing:
-                self._members.pop(self._missing.pop(), None)
-            if self._members != self._returned:
-                self._returned = dict(self._members)
-                return [self._members[member][0] for member in sorted(self._members)]
-        raise StopIteration
-
-    def close(self) -> None:
-        """Ends the watch, also for another thread that waits."""
-        self._watch.close()
-
-    def _put(self, entry: Entry) -> None:
-        self._members[entry.member] = entry, repr(entry.meta)
-        self._missing.discard(entry.member)
-
-    def _apply(self, change: Change) -> None:
-        if not change.entry:
-            return
-        if change.kind != "left":
-            self._put(change.entry)
-        elif change.data.get("reason") == "lease_expired":
-            self._missing.add(change.entry.member)
-        else:
-            self._members.pop(change.entry.member, None)
+    def watch(self) -> View:
+        """Returns the members now, and the newest list whenever they have changed."""
+        return self._client.view(groups=[self.name])
 
 
 class Membership:
@@ -128,11 +69,17 @@ class Membership:
         self.group = group
         self.member = member
         self._client = client
-        self._meta = meta
+        self._meta = copy_meta(meta)
         self._ttl = ttl
         self._is_started = False
         self._is_closed = False
-        self._lease: Lease | None = None
+        self._lease: _MemberLease | None = None
+        #: The entry of the first join. From then on, the lease keeps the member in the group.
+        self._entry: Entry | None = None
+        #: The reason why the last attempt at the first join failed.
+        self._error: Error | None = None
+        #: Makes sure that a meta which is set during the first join is not dropped.
+        self._lock = threading.Lock()
         self._block: aio.Block[Membership]
         loop = aio.running_loop()
         if loop:
@@ -142,6 +89,36 @@ class Membership:
 
     def __repr__(self) -> str:
         return f"<Membership of {self.member!r} in {self.group!r}>"
+
+    @property
+    def joined(self) -> bool:
+        """True while a keep-alive has confirmed in time that this process is in the group."""
+        return bool(self._lease and self._entry and self._lease.holds(self._entry))
+
+    def wait_joined(self, timeout: float | None = None) -> bool:
+        """Waits until the member has joined. Returns false after `timeout` seconds or `close`.
+        Raises the error if the registry has rejected a join in the background."""
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        while not self.joined:
+            error = self._error
+            if error and not self._can_retry(error):
+                raise error
+            left = deadline - time.monotonic()
+            if self._is_closed or left <= 0:
+                return False
+            time.sleep(min(left, aio.POLL_PERIOD))
+        return True
+
+    def set_meta(self, meta: Meta) -> None:
+        """Replaces the member's meta, also for every later rejoin. If the registry is unavailable,
+        the meta is written in the background. A rejection raises, and keeps the previous meta."""
+        if self._is_closed:
+            raise closed()
+        with self._lock:
+            self._meta = copy_meta(meta)
+            lease, entry = self._lease, self._entry
+        if lease and entry:
+            lease.set_meta(entry, meta)
 
     def close(self) -> None:
         """Leaves the group."""
@@ -173,22 +150,54 @@ class Membership:
         if not self._is_started:
             self._is_started = True
             try:
-                self._join()
+                self._join_now_or_later()
             except BaseException:
                 self._is_closed = True
+                if self._lease:
+                    self._lease.close(timeout=0)
                 raise
         return self
 
-    def _join(self) -> None:
-        lease = _MemberLease(self._client, self._ttl)
+    def _join_now_or_later(self) -> None:
         try:
-            lease.join(self.group, self.member, meta=self._meta)
-        except BaseException:
-            lease._close_soon()
-            raise
-        self._lease = lease
+            self._join()
+        except Error as error:
+            if self._client.mode != "ap" or not self._can_retry(error):
+                raise
+            self._report(error)
+            background.start("join", self._keep_joining)
+
+    def _can_retry(self, error: Error) -> bool:
+        # A lease whose creation had an unknown outcome expires with nothing bound to it.
+        return self._client.is_transient(error) or error.outcome == "unknown"
+
+    def _keep_joining(self) -> None:
+        """Retries even after a rejection, because an operator may still fix the permissions."""
+        while not self._entry and not self._is_closed:
+            try:
+                self._join()
+            except Error as error:
+                self._report(error)
+                time.sleep(RETRY_MAX * random.uniform(0.5, 1))
+
+    def _report(self, error: Error) -> None:
+        is_new = not self._error or self._error.code != error.code
+        self._error = error
+        if is_new and not self._is_closed:
+            level = logging.WARNING if self._can_retry(error) else logging.ERROR
+            log(level, f"{self!r} has not joined yet, and keeps trying: {error}")
+
+    def _join(self) -> None:
+        # All attempts share one lease, so that `close` also undoes a join whose response was lost.
+        self._lease = self._lease or _MemberLease(self._client, self._ttl)
+        while not self._entry and not self._is_closed:
+            meta = self._meta
+            entry = self._lease.join(self.group, self.member, meta=meta)
+            with self._lock:
+                if meta is self._meta:
+                    self._entry, self._error = entry, None
         if self._is_closed:
-            lease.close()
+            self._lease.close()
 
 
 class _MemberLease(Lease):
@@ -196,5 +205,25 @@ class _MemberLease(Lease):
 
     _replaced_in = ("ap", "cp")
 
+    def set_meta(self, entry: Entry, meta: Meta) -> None:
+        """Writes a meta in the same way as a rejoin, which leaves a later twin's entry alone."""
+        body = {"meta": copy_meta(meta)}
+        with self._changed:
+            if self.lost:
+                raise self.lost
+            binding = self._bound.by_path[entry_path(entry)]
+            previous = binding.body
+            binding.body, binding.is_outdated = body, True
+        try:
+            self._bind_again(binding, self.id)
+        except Error as error:
+            if error.outcome != "unknown" and not self._client.is_transient(error):
+                with self._changed:
+                    if binding.body is body:
+                        binding.body = previous
+                raise
+            log(logging.WARNING, f"{self._subject()} gets its new meta later: {error}")
+            self._keep_alive_in(self._retry_pause())
+
     def _on_release(self, binding: Binding) -> None:
-        self._lose(closed())
+        self.abandon(closed())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import math
 import os
@@ -13,7 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any, Callable, TypeVar
 from urllib.parse import unquote
 
 from . import background
@@ -21,11 +20,11 @@ from .answers import KeptAlive, Reply
 from .background import log
 from .bindings import Binding, Bindings
 from .broadcast import Broadcast
-from .connection import Request, Standing, encode, segment
+from .connection import Request, Standing, segment
 from .endpoints import SEARCH_TIMEOUT, SEARCH_WAIT_MAX
-from .entry import Entry, Meta, Token, is_older, member_path, name_path
+from .entry import Entry, Meta, Token, copy_meta, entry_path, is_older, member_path, name_path
 from .errors import Error, LeaseLost, Refused
-from .losses import closed, end_process, expired, name_lost
+from .losses import closed, end_process, entry_lost, expired
 from .validity import KEEP_ALIVE_PERIOD_MAX, KEEP_ALIVES, Validity, now
 
 if TYPE_CHECKING:
@@ -46,6 +45,8 @@ FORMER_MAX = 1000
 #: The refusals that say that a lease is not alive at a server.
 LEASE_GONE = ("lease_unknown", "lease_expired")
 
+AnyLease = TypeVar("AnyLease", bound="Lease")
+
 
 class Lease:
     """A lease that a thread keeps alive until it is closed, or until the process ends.
@@ -55,8 +56,9 @@ class Lease:
     is right at once, even after the process or the machine has slept.
 
     Each keep-alive compares the tokens that the lease holds with those that this object believes
-    in. If a name has ended, for whatever reason, the whole lease counts as lost. A member that has
-    vanished joins again, unless a twin, a process with the same member id, has joined later.
+    in. A name that was deleted or taken over is lost, but the lease keeps its other entries, so
+    check each name with `holds`. A member that has vanished joins again, unless a twin, a process
+    with the same member id, has joined later. Only a `required` entry takes the lease with it.
 
     In `cp` a lease that has run out or has ended is lost. In `ap` it is replaced: this object
     creates a new lease with a new `id`, and binds everything again, with new tokens. So `valid`
@@ -109,12 +111,12 @@ class Lease:
             )
         with self._changed:
             if not self._is_replaceable and not self._validity.remaining(now()):
-                self._lose(expired())
+                self.abandon(expired())
             return self._lost
 
     @property
     def valid(self) -> bool:
-        """True while a keep-alive has confirmed in time that the lease holds all its names."""
+        """True while a keep-alive has confirmed the lease in time. `holds` checks an entry."""
         is_valid = self._was_valid_at_last_look = self.remaining > 0
         return is_valid
 
@@ -131,20 +133,33 @@ class Lease:
         bindings = [*self._bound.by_path.values()]
         return [binding.entry for binding in bindings if binding.token is not None]
 
-    def check(self) -> None:
-        """Raises `LeaseLost` unless the lease is valid."""
-        if not self.valid:
+    def holds(self, entry: Entry) -> bool:
+        """Returns true while a keep-alive has confirmed in time that the lease holds this entry."""
+        if self.lost:
+            return False
+        with self._changed:
+            binding = self._bound.find(entry_path(entry), entry.token)
+            return bool(binding and binding.token is not None and self._validity.remaining(now()))
+
+    def check(self, entry: Entry | None = None) -> None:
+        """Raises `LeaseLost` unless the lease is valid, or unless it holds the given entry."""
+        if entry and not self.holds(entry):
+            raise self._loss(entry) or entry_lost(entry, "is not confirmed by the registry")
+        if not entry and not self.valid:
             raise self.lost or expired()
 
-    def wait_lost(self, timeout: float | None = None) -> LeaseLost | None:
-        """Waits until the lease is lost or closed. Returns why, or None after `timeout` seconds."""
+    def wait_lost(
+        self, timeout: float | None = None, *, entry: Entry | None = None
+    ) -> LeaseLost | None:
+        """Waits until the lease is lost or closed, or until `entry` is lost or released. Returns
+        the reason, or None after `timeout` seconds."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        while not self.lost and time.monotonic() < deadline:
+        while not self._loss(entry) and time.monotonic() < deadline:
             with self._changed:
-                if not self._lost:
+                if not self._loss(entry):
                     nap = NAP_MAX if self._is_replaceable else min(self.remaining, NAP_MAX)
                     self._changed.wait(min(deadline - time.monotonic(), nap))
-        return self.lost
+        return self._loss(entry)
 
     def when_lost(self, callback: Callable[[LeaseLost], object]) -> None:
         """Calls `callback` in a thread of its own once the lease is lost. Not if it is closed."""
@@ -159,28 +174,65 @@ class Lease:
             self._logs_loss = False
         background.start(f"lease {self.id} lost", wait)
 
-    def register(self, name: str, owner: str, *, meta: Meta | None = None) -> Entry:
-        """Registers a name until it is released, or this lease ends."""
-        return self._bind(name_path(name), self._body(meta, owner=owner))
+    def register(
+        self,
+        name: str,
+        owner: str,
+        *,
+        meta: Meta | None = None,
+        required: bool = False,
+        timeout: float = math.inf,
+    ) -> Entry:
+        """Registers a name until it is released, or this lease ends. If a `required` name is lost,
+        the whole lease is lost. The request is idempotent, so it is no lock between threads."""
+        body = {"owner": owner, "meta": copy_meta(meta)}
+        return self._bind(name_path(name), body, required, timeout)
 
-    def join(self, group: str, member: str, *, meta: Meta | None = None) -> Entry:
-        """Joins a group until the membership is released, or this lease ends."""
-        return self._bind(member_path(group, member), self._body(meta))
+    def join(
+        self,
+        group: str,
+        member: str,
+        *,
+        meta: Meta | None = None,
+        required: bool = False,
+        timeout: float = math.inf,
+    ) -> Entry:
+        """Joins a group until the membership is released, or this lease ends. If a `required`
+        member is removed, it does not join again, and the whole lease is lost."""
+        return self._bind(member_path(group, member), {"meta": copy_meta(meta)}, required, timeout)
 
     def release(self, entry: Entry) -> bool:
         """Ends one name or membership of this lease, and keeps the others. Returns false if it had
         ended before, or if a twin has the entry. After an error, do not rely on the entry:
         call this again, or it may stay until the lease ends."""
-        path = name_path(entry.name) if entry.name else member_path(entry.group, entry.member)
+        path = entry_path(entry)
         binding = self._forget(path, entry.token)
         return self._end(path, binding.entry if binding else entry, binding)
 
-    def close(self) -> None:
-        """Ends the lease and all that is bound to it. If no server can be reached, that ends by
-        itself within the ttl."""
+    def abandon(self, reason: LeaseLost) -> None:
+        """Marks the lease as lost and stops its keep-alives. Its entries stay in the registry until
+        `close` or until the lease expires, which gives the work under the lease time to stop."""
+        with self._changed:
+            if self._lost:
+                return
+            self._lost = reason
+            self._changed.notify_all()
+        if reason.code != "lease_closed" and self._logs_loss:
+            subject = "" if reason.code in ("name_lost", "member_lost") else f"{self._subject()}: "
+            log(logging.WARNING, f"{subject}{reason}")
+
+    def close(self, timeout: float | None = None) -> None:
+        """Revokes the lease and all its entries. If no server can be reached, they expire within
+        the ttl. After `timeout` seconds, the request continues in the background."""
         if self._process != os.getpid():
             return
-        self._lose(closed())
+        self.abandon(closed())
+        if timeout is not None:
+            # No thread can be started while the process ends.
+            with contextlib.suppress(RuntimeError):
+                thread = background.start(f"lease {self.id} closed", self.close)
+                background.finish_before_exit(thread)
+                return thread.join(timeout)
         with self._changed:
             leases, bindings = self._leases(), self._bound.copy()
         try:
@@ -191,7 +243,7 @@ class Lease:
         except Error as error:
             log(logging.INFO, f"{self._subject()} ends by itself: {error}")
 
-    def __enter__(self) -> Lease:
+    def __enter__(self: AnyLease) -> AnyLease:
         return self
 
     def __exit__(
@@ -217,30 +269,24 @@ class Lease:
         more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
         return unquote(paths[0]) + more if paths else f"leases/{self.id}"
 
-    def _close_soon(self) -> None:
-        """Closes the lease without waiting for a server."""
-        self._lose(closed())
-        try:
-            background.finish_before_exit(background.start(f"lease {self.id} closed", self.close))
-        except RuntimeError:
-            # No thread can be started while the process ends.
-            self.close()
-
-    def _lose(self, lost: LeaseLost) -> None:
+    def _loss(self, entry: Entry | None) -> LeaseLost | None:
+        if self.lost or not entry:
+            return self.lost
         with self._changed:
-            if self._lost:
+            return self._bound.loss(entry)
+
+    def _lose_entry(self, binding: Binding, how: str) -> None:
+        reason = entry_lost(binding.entry, how)
+        with self._changed:
+            if self._lost or not self._bound.has(binding):
                 return
-            self._lost = lost
+            if binding.is_required:
+                return self.abandon(reason)
+            self._bound.lose(binding, reason)
             self._changed.notify_all()
-        if lost.code != "lease_closed" and self._logs_loss:
-            subject = "" if lost.code == "name_lost" else f"{self._subject()}: "
-            log(logging.WARNING, f"{subject}{lost}")
+            log(logging.WARNING, str(reason))
 
-    def _body(self, meta: Meta | None, **fields: str) -> Mapping[str, Any]:
-        """Returns the body that binds an entry. It is a copy, as the caller may change its meta."""
-        return {**fields, "meta": json.loads(encode(dict(meta or {})))}
-
-    def _bind(self, path: str, body: Mapping[str, Any], timeout: float = math.inf) -> Entry:
+    def _bind(self, path: str, body: Mapping[str, Any], required: bool, timeout: float) -> Entry:
         """Binds an entry. If the lease turns out to have ended, waits for the one after it."""
         deadline = time.monotonic() + min(timeout, self._client.timeout)
         while True:
@@ -253,8 +299,12 @@ class Lease:
                     raise
                 self._give_up(lease)
         with self._changed:
+            known = self._bound.by_path.get(path)
+            if known and known.token is not None and lease == self.id:
+                self._check_repeated_bind(known, entry)
             binding = self._bound.by_path.setdefault(path, Binding(path, body, entry))
             binding.body = body
+            binding.is_required |= required
             binding.tokens[entry.token] = lease
             if lease != self.id:
                 # The lease was replaced during the call.
@@ -262,10 +312,16 @@ class Lease:
                 self._keep_alive_in(0)
                 return entry
             binding.entry = entry
-            # A name keeps its earlier token: registering it again must not hide that it had ended.
-            if binding.token is None or entry.group:
-                self._bound.believe(binding, entry.token)
+            self._bound.believe(binding, entry.token)
         return entry
+
+    def _check_repeated_bind(self, known: Binding, entry: Entry) -> None:
+        if known.token != entry.token and (entry.name or known.is_required):
+            # The new grant must not hide that somebody else may have held the entry in between.
+            self._lose_entry(known, "was removed before this process acquired it again")
+        elif entry.name and entry == known.entry and known.thread is not threading.current_thread():
+            problem = f"Two threads have registered {entry.name!r} with one lease, and both hold it"
+            log(logging.WARNING, f"{problem}. To exclude each other, they need client.semaphore().")
 
     def _wait_until_alive(self, deadline: float) -> str:
         """Returns the id to bind to."""
@@ -301,15 +357,18 @@ class Lease:
         if self._process != os.getpid():
             return None
         with self._changed:
-            binding = self._bound.by_path.get(path)
-            if not binding or str(token) not in map(str, binding.tokens):
+            binding = self._bound.find(path, token)
+            if not binding:
                 return None
             self._on_release(binding)
             self._bound.remove(binding)
+            self._changed.notify_all()
             return binding
 
     def _on_release(self, binding: Binding) -> None:
         """Lets a lease that exists for one entry end with it."""
+        if binding.is_required:
+            self._lose_entry(binding, "was released by this process")
 
     def _end(self, path: str, entry: Entry, binding: Binding | None = None) -> bool:
         """Ends an entry of this lease, and in `ap` the former grants of its binding."""
@@ -370,7 +429,7 @@ class Lease:
             except Error as error:
                 is_refused = isinstance(error, Refused) and not error.retryable
                 if is_refused and not self._is_replaceable:
-                    self._lose(LeaseLost(error.code, error.title, error.detail, error.endpoint))
+                    self.abandon(LeaseLost(error.code, error.title, error.detail, error.endpoint))
                 log(logging.INFO, f"{self._subject()} was not kept alive: {error}")
                 self._keep_alive_in(self._retry_pause())
         self._client.leases.discard(self)
@@ -486,7 +545,7 @@ class Lease:
         for _, name, token, winner in kept.conflicts:
             binding = self._bound.by_path.get(name_path(name))
             if binding and binding.token == token:
-                self._lose(name_lost(name, f"was taken by {winner!r}"))
+                self._lose_entry(binding, f"was taken by {winner!r}")
         return reply
 
     def _check_tokens(self, shown: int) -> None:
@@ -508,12 +567,13 @@ class Lease:
 
     def _recover(self, binding: Binding, token: str, has_ended: bool) -> None:
         """Deals with a token that the server does not show."""
-        name = binding.entry.name
         with self._changed:
             if self._lost or not self._bound.has(binding) or str(binding.token) != token:
                 return
-            if name and has_ended:
-                return self._lose(name_lost(name, "was unregistered or taken over"))
+            if has_ended and binding.entry.name:
+                return self._lose_entry(binding, "was unregistered or taken over")
+            if has_ended and binding.is_required:
+                return self._lose_entry(binding, "was removed")
             # In `ap` a registration may have died with the server that took it.
             self._bound.believe(binding, None)
 
@@ -526,12 +586,14 @@ class Lease:
             try:
                 self._bind_again(binding, lease)
             except Error as error:
-                name = binding.entry.name
                 if error.current and lease == self.id and self._bound.has(binding):
-                    self._withdraw([binding, *absent[at + 1 : last_name + 1]], error.current)
-                    return self._lose(name_lost(name, f"was taken by {error.current.owner!r}"))
-                log(logging.INFO, f"{unquote(binding.path)} is not back yet: {error}")
-                self._keep_alive_in(self._retry_pause())
+                    also_lost = absent[at + 1 : last_name + 1] if binding.is_required else []
+                    self._withdraw([binding, *also_lost], error.current)
+                    self._lose_entry(binding, f"was taken by {error.current.owner!r}")
+                else:
+                    level = logging.INFO if self._client.is_transient(error) else logging.WARNING
+                    log(level, f"{unquote(binding.path)} is not back yet: {error}")
+                    self._keep_alive_in(self._retry_pause())
             if at == last_name:
                 self._extend()
 
@@ -555,17 +617,22 @@ class Lease:
     def _bind_again(self, binding: Binding, lease: str) -> None:
         """Binds an entry again, unless a twin has joined later: twins would fight if each took the
         other's membership. An earlier one may be the dead predecessor of this process."""
+        deadline = time.monotonic() + self._client.timeout
         entry = self._client.get(binding.path) if binding.entry.group else None
         # The user may have released it meanwhile, or bound it with another meta.
-        is_absent = self._bound.has(binding) and binding.token is None
-        if not is_absent:
+        if not self._bound.has(binding) or not binding.is_pending:
             return
         if entry and not self._is_own(entry) and not is_older(entry.token, binding.entry.token):
             return
-        if not entry or entry.lease != lease:
-            entry = self._put(binding.path, binding.body, lease, self._client.timeout)
-            log(logging.INFO, f"{unquote(binding.path)} is back")
         with self._changed:
+            body, is_outdated = binding.body, binding.is_outdated
+        if not entry or entry.lease != lease or is_outdated:
+            entry = self._put(binding.path, body, lease, deadline - time.monotonic())
+            if binding.token is None:
+                log(logging.INFO, f"{unquote(binding.path)} is back")
+        with self._changed:
+            # This request may have overwritten a meta that another thread has set meanwhile.
+            binding.is_outdated = binding.body is not body
             binding.tokens[entry.token] = lease
             if self._bound.has(binding) and lease == self.id:
                 binding.entry = entry

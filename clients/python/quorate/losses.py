@@ -4,6 +4,7 @@ import os
 import select
 
 from . import background
+from .entry import Entry
 from .errors import LeaseLost
 
 #: The longest that `end_process` waits for its line, if standard error seemed ready for it.
@@ -18,8 +19,10 @@ def closed() -> LeaseLost:
     return LeaseLost("lease_closed", "The lease was closed.")
 
 
-def name_lost(name: str, how: str) -> LeaseLost:
-    return LeaseLost("name_lost", f"The name {name!r} {how}.")
+def entry_lost(entry: Entry, how: str) -> LeaseLost:
+    if entry.name:
+        return LeaseLost("name_lost", f"The name {entry.name!r} {how}.")
+    return LeaseLost("member_lost", f"The member {entry.member!r} of {entry.group!r} {how}.")
 
 
 def end_process(lost: LeaseLost) -> None:

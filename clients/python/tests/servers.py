@@ -12,6 +12,7 @@ import time
 import unittest
 import urllib.request
 import uuid
+from concurrent.futures import Future
 
 import quorate
 
@@ -28,6 +29,10 @@ class WaitingTest(unittest.TestCase):
     def run(self, result=None):
         restart_watchdog()
         return super().run(result)
+
+    def closing(self, held):
+        self.addCleanup(held.close)
+        return held
 
     def until(self, what, is_so):
         deadline = time.monotonic() + SOON
@@ -178,6 +183,20 @@ class Server:
         self._listener.close()
 
 
+def in_thread(function, *arguments):
+    """Calls a function in a thread that cannot keep a failed run alive. Returns its future."""
+    future = Future()
+
+    def run():
+        try:
+            future.set_result(function(*arguments))
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
 def address(url):
     host, port = url.rsplit("/", 1)[-1].split(":")
     return host, int(port)
@@ -198,6 +217,11 @@ class Proxy:
     """Passes on what clients and one server say to each other, until it is frozen or cut."""
 
     def __init__(self, url):
+        #: While this is false, new connections are closed immediately.
+        self.accepts = True
+        #: The next request that begins with these bytes is applied, but its response is lost.
+        self.loses_response_to = None
+        self._muted = set()
         self._target = address(url)
         self._passes = threading.Event()
         self._passes.set()
@@ -228,9 +252,15 @@ class Proxy:
         while True:
             try:
                 client, _ = self._listener.accept()
-                server = socket.create_connection(self._target)
             except OSError:
                 return
+            try:
+                if not self.accepts:
+                    raise ConnectionRefusedError
+                server = socket.create_connection(self._target)
+            except OSError:
+                client.close()
+                continue
             self._connections += [client, server]
             for pair in [(client, server), (server, client)]:
                 threading.Thread(target=self._pass_on, args=pair, daemon=True).start()
@@ -239,6 +269,11 @@ class Proxy:
         try:
             while data := source.recv(65536):
                 self._passes.wait()
+                if source in self._muted:
+                    break
+                if self.loses_response_to and data.startswith(self.loses_response_to):
+                    self.loses_response_to = None
+                    self._muted.add(target)
                 target.sendall(data)
             target.shutdown(socket.SHUT_WR)
         except OSError:

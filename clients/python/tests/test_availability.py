@@ -43,10 +43,6 @@ class AvailabilityTest(ClusterTest):
         self.addCleanup(server.close)
         return server.url
 
-    def closing(self, held):
-        self.addCleanup(held.close)
-        return held
-
     def join(self, client, member, ttl=TTL):
         return self.closing(client.group(self.name).join(member, ttl=ttl))
 
@@ -168,14 +164,15 @@ class AvailabilityTest(ClusterTest):
         bridge.freeze()
         lease = self.closing(self.client("ap", [self.urls[0], bridge.url]).lease(TTL))
         names, other = [f"{self.name}/{at}" for at in range(2)], self.at(1)
-        for name in names:
-            lease.register(name, "a")
+        held = [lease.register(name, "a") for name in names]
         self.until("the others have both", lambda: len([*other.names(self.name)]) == 2)
         heal = self.cut_off_first_server()
         elections = [other.election(name, "b", ttl=TTL) for name in names]
         rivals = [self.closing(election.campaign(SOON)) for election in elections]
         bridge.thaw()
-        self.assertIn("taken by 'b'", str(lease.wait_lost(SOON)))
+        for entry in held:
+            self.assertIn("taken by 'b'", str(lease.wait_lost(SOON, entry=entry)))
+        self.until("the lease goes on without the names", lambda: lease.valid)
         # The former lease is still alive at the first server, and its grants are the older ones.
         heal()
         entries = [rival.entry for rival in rivals]
@@ -200,7 +197,7 @@ class AvailabilityTest(ClusterTest):
         self.until("each side lists its own", lambda: self.listed(small) == ["a"])
         self.assertFalse(small.is_sure)
         with small.group(self.name).join("c"):
-            pass
+            self.assert_shows_next(lists, ["a", "b", "c", "dead"])
         self.assert_shows_next(lists, ["a", "b", "c", "dead"], ["a", "b", "dead"])
         heal()
         self.until("all list all", lambda: self.listed(large) == self.listed(small) == ["a", "b"])

@@ -51,16 +51,38 @@ class BindingsTest(ClusterTest):
     def test_registering_again_hides_no_loss(self):
         for own, other in self.clients():
             lease = self.lease(own)
-            other.unregister(self.name, lease.register(self.name, "a").token)
-            lease.register(self.name, "a")
-            self.assertEqual(getattr(lease.wait_lost(SOON), "code", None), "name_lost")
+            first = lease.register(self.name, "a")
+            other.unregister(self.name, first.token)
+            second = lease.register(self.name, "a")
+            self.assertEqual(lease.wait_lost(0, entry=first).code, "name_lost")
+            self.assertEqual((lease.holds(first), lease.holds(second)), (False, True))
+
+    def test_losing_one_name_keeps_the_lease_and_its_other_entries(self):
+        for own, other in self.clients():
+            with self.subTest(own.mode), own.lease(TTL) as lease:
+                lost = lease.register(f"{self.name}/lost", "a")
+                kept = [lease.register(self.name, "a"), lease.join(self.name, "a")]
+                taken = other.register(lost.name, "b", takeover=True)
+                self.until("the loss is noticed", lambda: lease.check() or lease.entries == kept)
+                self.assertEqual([*map(lease.holds, [lost, *kept])], [False, True, True])
+                self.assertRaisesRegex(quorate.LeaseLost, "taken over", lease.check, lost)
+                self.assertFalse(lease.release(lost))
+                self.assertEqual([*other.names(self.name)], [kept[0], taken])
+            self.assertFalse(lease.holds(kept[0]))
+
+    def test_threads_that_register_one_name_with_one_lease_are_warned(self):
+        lease = self.lease(self.client())
+        lease.register(self.name, "a")
+        with self.assertLogs("quorate") as logs:
+            asyncio.run(asyncio.to_thread(lease.register, self.name, "a"))
+            self.until("a warning", lambda: "Two threads" in str(logs.output))
 
     def test_a_loss_among_more_tokens_than_one_keep_alive_takes_is_found(self):
         own, other = self.clients()[1]
         lease = self.lease(own, ttl=10)
         entries = [lease.register(f"{self.name}/{at}", "a") for at in range(1001)]
         other.unregister(entries[-1].name, entries[-1].token)
-        self.assertIn("/1000'", str(lease.wait_lost(SOON)))
+        self.assertIn("/1000'", str(lease.wait_lost(SOON, entry=entries[-1])))
 
     def test_what_was_released_stays_away_and_the_lease_goes_on(self):
         for own, other in self.clients():
@@ -84,13 +106,16 @@ class BindingsTest(ClusterTest):
         other.call(Request("PUT", f"names/{lease.id}", body), bool)
         self.keep_alives(lease, 2)
         other.unregister(self.name, entry.token)
-        self.assertEqual(getattr(lease.wait_lost(SOON), "code", None), "name_lost")
+        self.assertEqual(lease.wait_lost(SOON, entry=entry).code, "name_lost")
 
-    def test_a_member_that_was_removed_joins_again(self):
+    def test_a_member_that_was_removed_joins_again_with_its_newest_meta(self):
         for own, other in self.clients():
             room = other.group(self.name)
-            with self.subTest(own.mode), own.group(self.name).join("a", meta={"x": 1}, ttl=TTL):
+            with self.subTest(own.mode), own.group(self.name).join("a", ttl=TTL) as member:
+                member.set_meta({"x": 1})
+                self.assertRaises(quorate.Error, member.set_meta, {"too large": "x" * 20000})
                 [entry] = room.members()
+                self.assertEqual(entry.meta, {"x": 1})
                 self.assertTrue(other.leave(self.name, "a", entry.token))
                 self.until("the member is back", room.members)
                 [back] = room.members()
@@ -102,6 +127,7 @@ class BindingsTest(ClusterTest):
             with self.subTest(own.mode), room.join("a", meta={"tab": 1}, ttl=TTL) as first:
                 with other.group(self.name).join("a", meta={"tab": 2}, ttl=TTL):
                     second = room.members()
+                    first.set_meta({"tab": 3})
                     self.keep_alives(first._lease, 2)
                     self.assertEqual(room.members(), second)
                     # A new lease is no reason to take the membership, either.
@@ -111,7 +137,7 @@ class BindingsTest(ClusterTest):
                     self.keep_alives(first._lease, 1)
                     self.assertEqual(room.members(), second)
                 self.until("the first is back", room.members)
-                self.assertEqual(room.members()[0].meta, {"tab": 1})
+                self.assertEqual(room.members()[0].meta, {"tab": 3})
 
     def test_a_twin_that_leaves_ends_only_its_own_membership(self):
         for own, other in self.clients():

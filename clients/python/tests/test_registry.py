@@ -12,7 +12,7 @@ import urllib.request
 import quorate
 from quorate.connection import Request
 
-from .servers import SOON, ClusterTest
+from .servers import SOON, ClusterTest, Proxy
 
 
 class RegistryTest(ClusterTest):
@@ -39,13 +39,15 @@ class RegistryTest(ClusterTest):
                 seen = room.watch()
                 self.assertEqual(next(seen), [])
                 with room.join("alice", meta={"typing": True}):
+                    self.assertEqual(len(next(seen)), 1)
                     with room.join("bob"):
+                        self.assertEqual(len(next(seen)), 2)
                         names = [entry.member for entry in room.members()]
                         self.assertEqual(names, ["alice", "bob"])
                     self.assertEqual([entry.meta["typing"] for entry in room.members()], [True])
+                    self.assertEqual(len(next(seen)), 1)
                 self.assertEqual(room.members(), [])
-                counts = [len(next(seen)) for _ in range(4)]
-                self.assertEqual(counts, [1, 2, 1, 0])
+                self.assertEqual(next(seen), [])
                 seen.close()
 
     def test_a_member_that_was_away_for_too_long_joins_again(self):
@@ -145,12 +147,15 @@ class RegistryTest(ClusterTest):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             http = f"127.0.0.1:{listener.getsockname()[1]}"
         client = quorate.Client(http, timeout=SOON)
-        seen = client.group("web").watch()
+        proxy = Proxy(http)
+        self.addCleanup(proxy.cut)
+        seen = quorate.Client(proxy.url, timeout=SOON).group("web").watch()
         timer = threading.Timer(2 * SOON, seen.close)
         timer.start()
         self.addCleanup(timer.cancel)
         # The second cluster is ahead of the watch, and the third one is behind.
         for members in [["a", "b"], ["c", "d", "e", "f"], ["g"]]:
+            proxy.accepts = False
             with tempfile.TemporaryDirectory() as data:
                 command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
                 command += ["--http", http, "--peer", "127.0.0.1:0", "--data", data]
@@ -158,6 +163,7 @@ class RegistryTest(ClusterTest):
                 with subprocess.Popen(command, stdin=subprocess.PIPE, **quiet):
                     for member in members:
                         client.call(Request("PUT", f"groups/web/members/{member}"), bool)
+                    proxy.accepts = True
                     self.assertEqual([entry.member for entry in next(seen)], members)
 
     def test_a_candidate_can_stop_waiting(self):

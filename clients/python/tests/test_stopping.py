@@ -126,7 +126,7 @@ class StoppingTest(ClusterTest):
         self.until("the lease has run out", lambda: not self.held(1))
         entries = self.hold(self.lease(self.at(1)))
         # The lease must not be replaced before the close.
-        lease._lose(quorate.LeaseLost("lease_closed", ""))
+        lease.abandon(quorate.LeaseLost("lease_closed", ""))
         way.thaw()
         lease.close()
         self.assertEqual(self.held(1), entries)

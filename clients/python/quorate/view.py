@@ -1,0 +1,195 @@
+"""A local copy of names and groups that a watch keeps up to date."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+import weakref
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Any
+
+from . import aio, background
+from .entry import Entry, Event
+from .watch import Watch
+
+if TYPE_CHECKING:
+    from .client import Client
+
+#: The longest single wait. A signal that another thread receives is handled only between waits.
+WAIT_MAX = 0.25
+#: The group, the member and the name of an entry.
+Key = tuple[str, str, str]
+
+
+class View:
+    """A local copy of some names and groups. Iterate with `for` or `async for`.
+
+    Each list is complete: first the names, then the members, in byte order. A thread applies the
+    changes as they arrive, so a slow reader skips to the newest list. The thread starts with the
+    first read, and ends when the view is closed or garbage collected.
+    """
+
+    def __init__(self, client: Client, wanted: list[tuple[str, str]]) -> None:
+        self._client = client
+        self._wanted = wanted
+        #: The replicas by process id, because a forked process lacks its parent's thread.
+        self._replicas: dict[int, _Replica] = {}
+        self._returned: list[Entry] | None = None
+
+    def __repr__(self) -> str:
+        return f"<View {self._wanted or 'of everything'}>"
+
+    @property
+    def entries(self) -> list[Entry]:
+        """The newest list, without a request. Only the first read waits for the registry, and
+        raises `TimeoutError` after the client's timeout."""
+        replica = self._replica()
+        entries = replica.wait_for_change(None, self._client.timeout)
+        if replica.is_closed:
+            raise RuntimeError(f"{self!r} is closed: read it inside its `with` block")
+        if entries is None:
+            raise TimeoutError(f"{self!r} has no data yet: check that the servers are reachable")
+        return list(entries)
+
+    def next(self, timeout: float | None = None) -> list[Entry] | None:
+        """Waits until the list differs from the one that this method returned last. Returns None
+        after `timeout` seconds, or if the view is closed."""
+        entries = self._replica().wait_for_change(self._returned, timeout)
+        if entries is None:
+            return None
+        self._returned = entries
+        return list(entries)
+
+    def close(self) -> None:
+        """Stops watching, and wakes up any thread that waits for a list."""
+        self._replica().close()
+
+    def __iter__(self) -> View:
+        return self
+
+    def __next__(self) -> list[Entry]:
+        entries = self.next()
+        if entries is None:
+            raise StopIteration
+        return entries
+
+    def __aiter__(self) -> AsyncIterator[list[Entry]]:
+        return aio.iterate(self.next, self.close)
+
+    def __enter__(self) -> View:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _replica(self) -> _Replica:
+        process = os.getpid()
+        if process not in self._replicas:
+            replica = _Replica(Watch(self._client, self._wanted, initial=True, position=None))
+            self._replicas.setdefault(process, replica)
+            # A daemon thread may still be reading at exit, and must not see its view end.
+            finalizer: Any = weakref.finalize(self, replica.close)
+            finalizer.atexit = False
+        return self._replicas[process]
+
+
+class _Replica:
+    """The state that a view shares with its thread.
+
+    - Readers never see a part of a state: its pages are collected, and applied together.
+    - An unsure server may lack live entries, because their holders have moved to other servers or
+      are not back after a restart. So an entry that was not deleted on purpose stays listed until
+      a sure server lacks it.
+    """
+
+    def __init__(self, watch: Watch) -> None:
+        self.is_closed = False
+        self._watch = watch
+        self._process = os.getpid()
+        self._changed = threading.Condition()
+        self._thread: threading.Thread | None = None
+        self._error: Exception | None = None
+        self._entries: dict[Key, Entry] = {}
+        #: The sorted entries, computed only when somebody reads them.
+        self._sorted: list[Entry] | None = None
+        #: The pages of the state that is being received, or None once the state is complete.
+        self._pages: list[Entry] | None = []
+        #: The entries that the server does not show.
+        self._missing: set[Key] = set()
+        self._has_state = False
+        self._is_sure = True
+
+    def wait_for_change(
+        self, known: list[Entry] | None, timeout: float | None
+    ) -> list[Entry] | None:
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        with self._changed:
+            while not self.is_closed:
+                self._thread = self._thread or background.start("view", self._follow)
+                if self._error:
+                    raise self._error.with_traceback(None)
+                if self._has_state and self._sorted is None:
+                    self._sorted = [self._entries[key] for key in sorted(self._entries)]
+                if self._has_state and self._sorted != known:
+                    return self._sorted
+                if time.monotonic() >= deadline:
+                    break
+                self._changed.wait(min(deadline - time.monotonic(), WAIT_MAX))
+        return None
+
+    def close(self) -> None:
+        # A forked process must not shut down its parent's connection.
+        if self._process == os.getpid():
+            self._watch.close()
+            with self._changed:
+                self.is_closed = True
+                self._changed.notify_all()
+
+    def _follow(self) -> None:
+        try:
+            for event in self._watch:
+                with self._changed:
+                    self._apply(event)
+                    self._sorted = None
+                    self._changed.notify_all()
+        except Exception as error:
+            with self._changed:
+                self._error = error
+                self._changed.notify_all()
+
+    def _apply(self, event: Event) -> None:
+        if event.kind in ("sure", "unsure"):
+            self._is_sure = event.kind == "sure"
+        elif event.kind == "resync":
+            self._pages = []
+
+        if self._pages is not None:
+            self._pages += event.entries
+            if event.kind != "synced":
+                return
+            state = {_key(entry): entry for entry in self._pages}
+            self._missing = self._entries.keys() - state.keys()
+            self._entries.update(state)
+            self._pages = None
+            self._has_state = True
+
+        for change in event.changes:
+            if not change.entry:
+                continue
+            key = _key(change.entry)
+            if change.kind in ("registered", "updated", "joined"):
+                self._entries[key] = change.entry
+                self._missing.discard(key)
+            elif change.data.get("reason") == "lease_expired":
+                self._missing.add(key)
+            elif change.kind in ("ended", "left"):
+                self._entries.pop(key, None)
+
+        while self._is_sure and self._missing:
+            self._entries.pop(self._missing.pop(), None)
+
+
+def _key(entry: Entry) -> Key:
+    return entry.group, entry.member, entry.name

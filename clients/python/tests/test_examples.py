@@ -1,0 +1,31 @@
+"""The long-running examples in the docs release what they hold on SIGTERM."""
+
+import re
+from pathlib import Path
+
+from .servers import SOON, ClusterTest, Nodes
+
+DOCS = Path(__file__).parents[3] / "docs"
+
+
+class ExamplesTest(ClusterTest):
+    def endpoints(self):
+        nodes = self.closing(Nodes(1))
+        nodes.start()
+        return nodes.urls
+
+    def test_each_example_hands_over_on_sigterm(self):
+        for page in ["python-client.md", "recipes.md"]:
+            text = (DOCS / page).read_text(encoding="utf-8")
+            text = re.sub(r"http://127.0.0.1:740\d", self.urls[0], text)
+            programs = re.findall(r"stays open -->\n```python\n(.*?)```", text, re.DOTALL)
+            self.assertGreaterEqual(len(programs), 3)
+            unbuffered = "import sys; sys.stdout.reconfigure(line_buffering=True)\n"
+            processes = [self.process(unbuffered + program, self.urls) for program in programs]
+            for process in processes:
+                self.assertTrue(process.stdout.readline())
+                process.terminate()
+            codes = [process.wait(SOON) for process in processes]
+            for mode in ["cp", "ap"]:
+                self.assertEqual(self.client(mode).view().entries, [], page)
+            self.assertEqual(set(codes), {0})

@@ -1,0 +1,93 @@
+"""A semaphore grants at most its limit, in the order of arrival."""
+
+import asyncio
+
+import quorate
+
+from .servers import SOON, TTL, ClusterTest, in_thread
+
+
+class SemaphoreTest(ClusterTest):
+    def semaphore(self, limit, ttl=600):
+        return self.client().semaphore(self.name, limit, ttl=ttl)
+
+    def queue(self):
+        members = self.client().group(f"{self.name}/waiters").members()
+        return sorted(members, key=lambda entry: entry.token)
+
+    def enqueue(self, semaphore):
+        before = len(self.queue())
+        waiter = in_thread(semaphore.acquire, SOON)
+        self.until("the waiter has joined", lambda: len(self.queue()) > before)
+        return waiter
+
+    def remove(self, entry):
+        self.client().leave(entry.group, entry.member, entry.token)
+
+    def test_waiters_are_served_in_order_up_to_the_limit(self):
+        semaphore = self.semaphore(2)
+        self.closing(semaphore.acquire(0))
+        permit = semaphore.acquire(0)
+        self.assertRaises(TimeoutError, semaphore.acquire, 0)
+        self.assertRaises(TimeoutError, semaphore.acquire, 0.1)
+        self.until("both have left", lambda: len(self.queue()) == 2)
+        waiters = [self.enqueue(semaphore) for _ in range(3)]
+        while waiters:
+            self.assertFalse(any(waiter.done() for waiter in waiters))
+            permit.close()
+            permit = self.closing(waiters.pop(0).result(SOON))
+
+    def test_another_limit_fails_only_the_misconfigured_process(self):
+        self.assertRaises(ValueError, self.client("ap").semaphore, self.name, 2)
+        self.assertRaisesRegex(quorate.Error, "malformed", self.semaphore(2, ttl=0).acquire, SOON)
+        with self.semaphore(3).permit():
+            self.assertRaisesRegex(quorate.Incompatible, "3, not 1", self.semaphore(1).acquire)
+            with self.client().group(f"{self.name}/waiters").join("odd", meta={"limit": 5}):
+                self.assertRaisesRegex(TimeoutError, "another limit", self.semaphore(3).acquire, 0)
+            self.semaphore(3).acquire(SOON).close()
+
+    def test_a_limit_of_one_and_a_plain_lock_exclude_each_other(self):
+        election = self.client().election(self.name, "plain")
+        with election:
+            self.assertRaisesRegex(TimeoutError, "'plain' has", self.semaphore(1).acquire, 0)
+        with self.semaphore(1).permit(SOON) as permit:
+            self.assertEqual(permit.token, self.client().whereis(self.name).token)
+            self.assertRaises(quorate.Refused, election.try_now)
+
+    def test_a_plain_lock_is_an_error_with_a_greater_limit(self):
+        permit = self.closing(self.semaphore(2).acquire())
+        with self.client().election(self.name, "plain"):
+            self.assertIn("plain lock", str(permit.wait_lost(SOON)))
+            self.assertRaises(quorate.Incompatible, self.semaphore(2).acquire)
+
+    def test_a_removed_waiter_queues_again_and_a_removed_holder_does_not(self):
+        with self.assertRaisesRegex(quorate.LeaseLost, "was removed"):
+            with self.semaphore(1).permit() as permit:
+                waiter = self.enqueue(self.semaphore(1, TTL))
+                holding, waiting = self.queue()
+                self.remove(waiting)
+                self.until("the waiter is back", lambda: len(self.queue()) == 2)
+                self.assertNotEqual(self.queue()[1].member, waiting.member)
+                self.remove(holding)
+                permit.wait_lost(SOON)
+        waiter.result(SOON).close()
+        self.assertEqual(self.queue(), [])
+
+    def test_a_cancelled_task_leaves_the_queue_and_a_loss_cancels_the_holder(self):
+        semaphore = self.semaphore(1)
+
+        async def wait():
+            async with semaphore.permit():
+                self.fail("two holders")
+
+        async def main():
+            async with semaphore.permit():
+                waiter = asyncio.ensure_future(wait())
+                await asyncio.to_thread(self.until, "it waits", lambda: len(self.queue()) == 2)
+                waiter.cancel()
+                await asyncio.to_thread(self.until, "it has left", lambda: len(self.queue()) == 1)
+                self.remove(self.queue()[0])
+                await asyncio.sleep(SOON)
+                self.fail("the body continues")
+
+        self.assertRaises(quorate.LeaseLost, asyncio.run, main())
