@@ -12,7 +12,7 @@ use crate::nodes::{Nodes, QUORATE, stderr};
 use crate::security::{SingleNode, new_credential};
 
 /// The tests that start a cluster of their own. They mostly wait, so they run beside the others.
-const AVAILABILITY: &str = "tests/test_availability.py";
+const AVAILABILITY: [&str; 2] = ["tests/test_availability.py", "tests/test_stopping.py"];
 
 /// Returns the command that runs the Python client's tests, or none if Python is missing.
 fn python(endpoints: &str) -> Option<Command> {
@@ -45,14 +45,14 @@ fn the_python_client_keeps_its_promises() {
     let Some(mut tests) = python(&urls.join(",")) else { return };
     let files = fs::read_dir(tests.get_current_dir().unwrap().join("tests")).unwrap();
     let files = files.map(|file| format!("tests/{}", file.unwrap().file_name().display()));
-    tests.args(files.filter(|file| file.starts_with("tests/test_") && file != AVAILABILITY));
+    tests.args(files.filter(|file| file.starts_with("tests/test_") && !AVAILABILITY.contains(&file.as_str())));
     passes(tests);
 }
 
 #[test]
 fn the_python_client_is_as_available_as_the_ap_servers() {
     let Some(mut tests) = python("") else { return };
-    tests.arg(AVAILABILITY);
+    tests.args(AVAILABILITY);
     passes(tests);
 }
 
