@@ -1,13 +1,34 @@
 """Runs the programs and commands of docs/other-languages.md. Only their ports are changed."""
 
 import os
+import re
 import shlex
 import signal
+import tempfile
+from pathlib import Path
 
 from extras import conda_package
 from harness import SOON, Agent, Cluster, Consul, ProgramTest, http, printed, throughout, until
 
 PAGE = "docs/other-languages.md"
+
+
+def go_environment():
+    go = conda_package("go-nocgo", "1.26.3")
+    return {"PATH": f"{go}/bin:{os.environ['PATH']}", "GOCACHE": f"{go}/cache", "CGO_ENABLED": "0"}
+
+
+def build(box, file, source, env):
+    """Builds an example with the printed commands. Returns a function that starts it."""
+    directory = Path(tempfile.mkdtemp(dir=box.dir))
+    (directory / file).write_text(source)
+
+    *steps, command = map(shlex.split, printed("sh", file, page=PAGE).splitlines())
+    for step in steps:
+        compiler = box.start("env", *step, env=env, cwd=directory)
+        # Go's first build compiles the standard library.
+        assert compiler.popen.wait(10 * SOON) == 0, compiler.output()
+    return lambda: box.start("env", *command, env=env, cwd=directory)
 
 
 class Examples:
@@ -16,17 +37,8 @@ class Examples:
     def start(self, language, file, env):
         """Starts an instance of an example. Returns its process and its address."""
         port = self.box.port()
-        directory = self.box.dir / str(port)
-        directory.mkdir()
         source = printed(language, "register", {8500: self.agent.port, 8000: port}, PAGE)
-        (directory / file).write_text(source)
-
-        *builds, command = map(shlex.split, printed("sh", file, page=PAGE).splitlines())
-        for build in builds:
-            compiler = self.box.start("env", *build, env=env, cwd=directory)
-            # Go's first build compiles the standard library.
-            self.assertEqual(compiler.popen.wait(10 * SOON), 0)
-        return self.box.start("env", *command, env=env, cwd=directory), f"127.0.0.1:{port}"
+        return build(self.box, file, source, env)(), f"127.0.0.1:{port}"
 
     def registered(self):
         services = http(f"{self.agent.url}/v1/agent/services").json().values()
@@ -59,9 +71,7 @@ class Examples:
         self.assertEqual(first.output(), "")
 
     def test_go(self):
-        go = conda_package("go-nocgo", "1.26.3")
-        env = {"PATH": f"{go}/bin:{os.environ['PATH']}", "GOCACHE": f"{go}/cache"}
-        self.check("go", "web.go", {**env, "CGO_ENABLED": "0"})
+        self.check("go", "web.go", go_environment())
 
     def test_java(self):
         self.check("java", "Web.java")
@@ -80,3 +90,38 @@ class WithQuorate(Examples, ProgramTest):
 class WithConsul(Examples, ProgramTest):
     def setUp(self):
         self.agent = Consul(self.box)
+
+
+class Elections(ProgramTest):
+    def check(self, language, file, env=None):
+        url = Cluster(self.box).url(1)
+        name = f"{url}/v1/cp/names/scheduler"
+        source = printed(language, "names/scheduler", {"http://127.0.0.1:7401": url}, PAGE)
+        start = build(self.box, file, source, env)
+
+        def tokens(process):
+            return [int(token) for token in re.findall(r"fencing token (\d+)\n", process.output())]
+
+        # The name is taken until both candidates run, however long they take to start.
+        http(name, "PUT", {"owner": "test"})
+        candidates = [start(), start()]
+        until("both wait", lambda: all("name_taken" in each.output() for each in candidates))
+        http(name, "DELETE")
+        first = until("one leads", lambda: next(filter(tokens, candidates), None))
+        [second] = [each for each in candidates if each is not first]
+        until("the leader continues", lambda: len(tokens(first)) >= 3)
+        self.assertEqual(tokens(second), [])
+
+        http(name, "DELETE")
+        self.assertEqual(first.popen.wait(SOON), 1)
+        self.assertIn("token_stale", first.output())
+        self.assertEqual(second.popen.wait(SOON), 0)
+        self.assertEqual(len(tokens(second)), 10)
+        self.assertGreater(min(tokens(second)), max(tokens(first)))
+        self.assertEqual(http(f"{url}/v1/cp/leases").json()["leases"], [])
+
+    def test_go(self):
+        self.check("go", "election.go", go_environment())
+
+    def test_java(self):
+        self.check("java", "Election.java")

@@ -11,7 +11,7 @@ use super::bad_day::{Job, Network};
 use super::nodes::{Nodes, QUORATE};
 
 /// Returns the block of a page that contains a text.
-fn block(page: &str, text: &str) -> String {
+pub fn block(page: &str, text: &str) -> String {
     let page = fs::read_to_string(root().join(page)).unwrap();
     let mut blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     blocks.find(|block| block.contains(text)).unwrap().to_owned()
@@ -23,7 +23,7 @@ fn install(file: &Path, script: &str) {
 }
 
 /// Runs a script on one machine. Programs in the directory come first.
-fn machine(dir: &Path, port: u16, name: &str, script: &str) -> Job {
+pub fn machine(dir: &Path, port: u16, name: &str, script: &str) -> Job {
     let programs = Path::new(QUORATE).parent().unwrap().display();
     let mut command = Command::new("sh");
     command.args(["-c", script]).current_dir(dir).env("MACHINE", name).env_remove("QUORATE_MODE");

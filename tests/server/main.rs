@@ -1,5 +1,6 @@
 //! End-to-end tests of the server: real processes, real sockets, a real disk.
 
+mod acquire;
 mod addresses;
 mod agent;
 #[cfg(target_os = "linux")]
@@ -13,6 +14,8 @@ mod cli_streams;
 mod client;
 mod cluster_id;
 mod connections;
+#[cfg(target_os = "linux")]
+mod curl_recipes;
 mod delete_prefix;
 mod deploy;
 mod dev;

@@ -29,6 +29,12 @@ impl Tenant {
         self.send("POST", &format!("/v1/{mode}/leases"), json!({"lease": lease, "ttl_ms": 600_000})).await.status
     }
 
+    /// Registers a name of 16 KB together with a new lease.
+    async fn acquire(&self, mode: &str, name: &str) -> raw::Answer {
+        let body = json!({"owner": "o", "ttl_ms": 600_000, "meta": {"x": "x".repeat(16_300)}});
+        self.send("PUT", &format!("/v1/{mode}/names/{name}"), body).await
+    }
+
     /// Registers names of 16 KB in one batch, and returns the status.
     async fn register(&self, mode: &str, prefix: String, count: usize, lease: Option<&str>) -> u16 {
         let meta = json!({"x": "x".repeat(16_000)});
@@ -102,6 +108,16 @@ async fn m2_a_tenant_that_leaks_leaves_room_for_others_and_the_operator_finds_it
         assert!((9..=10).contains(&percent), "{usage}");
         let names_the_leak = |line: &str| line.contains(&format!("{mode} is full")) && line.contains("the prefix ci/");
         until("the log names the prefix", || nodes.log(0).lines().any(names_the_leak));
+
+        // A lease that is created with a name belongs to the caller, and counts towards its share.
+        assert_eq!(ci.acquire(mode, "ci%2Fjob").await.status, 507);
+        assert_eq!(ci.acquire(mode, "shop%2Fjob").await.status, 403);
+        let leases = ci.send("GET", &format!("/v1/{mode}/leases"), json!({})).await.json();
+        assert_eq!(leases["leases"].as_array().unwrap().len(), 1, "{leases}");
+        let entry = shop.acquire(mode, "shop%2Fjob").await.json();
+        let keep_alive = format!("/v1/{mode}/leases/{}/keepalive", entry["lease"].as_str().unwrap());
+        assert_eq!(ci.send("POST", &keep_alive, json!({})).await.code(), "lease_foreign");
+        assert_eq!(shop.send("POST", &keep_alive, json!({})).await.status, 200);
     }
     assert!(root.usage()["connections"].as_array().unwrap().iter().any(|used| used["credential"] == "root"));
     assert!(shop.run("usage").unwrap_err().contains("admin"));

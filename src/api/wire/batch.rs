@@ -90,7 +90,12 @@ pub struct EndedResultBody {
 
 /// Reads one item of a batch.
 pub fn read_command(mode: Mode, item: &RawValue) -> Result<Action, InvalidCommand> {
-    serde_json::from_str::<CommandBody>(item.get())?.action(mode)
+    match serde_json::from_str::<CommandBody>(item.get()) {
+        Ok(command) => command.action(mode),
+        // Single requests have this field, so calling it unknown would mislead.
+        Err(error) if error.to_string().starts_with("unknown field `ttl_ms`") => Err(InvalidCommand::TtlInBatch),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Writes a batch of these commands. None if one of them is about a lease, which no batch takes.

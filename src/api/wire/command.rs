@@ -24,6 +24,8 @@ pub enum InvalidCommand {
     Meta(IdentError),
     #[error("{0}")]
     Condition(#[from] InvalidCondition),
+    #[error("a batch cannot create a lease: create the lease first, and pass `lease` instead of `ttl_ms`")]
+    TtlInBatch,
 }
 
 /// Why the fields of a registration are not a condition.
@@ -103,6 +105,11 @@ pub struct RegisterBody<'a> {
     /// The lease to bind the entry to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Cow<'a, str>>,
+    /// Creates a lease with this ttl, and binds the entry to it. The response has the lease's id.
+    /// Cannot be combined with `lease`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
+    pub ttl_ms: Option<u64>,
 }
 
 /// The request to join a group. It may be omitted.
@@ -117,6 +124,11 @@ pub struct JoinBody<'a> {
     /// The lease to bind the membership to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Cow<'a, str>>,
+    /// Creates a lease with this ttl, and binds the entry to it. The response has the lease's id.
+    /// Cannot be combined with `lease`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
+    pub ttl_ms: Option<u64>,
 }
 
 impl RegisterBody<'_> {
@@ -248,13 +260,13 @@ impl<'a> CommandBody<'a> {
                     if_none_match: if_none_match.as_deref(),
                 };
                 let condition = condition.parse(mode)?;
-                RegisterBody { owner, meta, lease }.action(name.parse()?, condition)
+                RegisterBody { owner, meta, lease, ttl_ms: None }.action(name.parse()?, condition)
             }
             Self::Unregister(UnregisterCommand { name, token }) => {
                 Ok(Action::Unregister { name: name.parse()?, token: parse_token(token)? })
             }
             Self::Join(JoinCommand { group, member, meta, lease }) => {
-                JoinBody { meta, lease }.action(group.parse()?, member.parse()?)
+                JoinBody { meta, lease, ttl_ms: None }.action(group.parse()?, member.parse()?)
             }
             Self::Leave(LeaveCommand { group, member, token }) => {
                 Ok(Action::Leave { group: group.parse()?, member: member.parse()?, token: parse_token(token)? })

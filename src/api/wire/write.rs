@@ -44,13 +44,13 @@ pub fn groups(groups: &[GroupCount], next: Option<&str>, revision: &Revision) ->
 /// Writes the request to register a name.
 pub fn register(owner: &Owner, meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
     let lease = lease.map(|id| id.as_str().into());
-    let body = RegisterBody { owner: owner.as_str().into(), meta: Some(raw(meta)), lease };
+    let body = RegisterBody { owner: owner.as_str().into(), meta: Some(raw(meta)), lease, ttl_ms: None };
     bytes(64 + meta.size(), &body)
 }
 
 /// Writes the request to join a group.
 pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
-    let body = JoinBody { meta: Some(raw(meta)), lease: lease.map(|id| id.as_str().into()) };
+    let body = JoinBody { meta: Some(raw(meta)), lease: lease.map(|id| id.as_str().into()), ttl_ms: None };
     bytes(64 + meta.size(), &body)
 }
 

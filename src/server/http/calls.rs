@@ -7,6 +7,7 @@ use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::unquote;
 use quorate_api::{Action, Consistency, Query, Revision};
 
+use super::leases::check_ttl;
 use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
 use super::rejection::Rejection;
 use super::request::HttpRequest;
@@ -61,6 +62,19 @@ impl<'a> HttpRequest<'a> {
         let retry_is_safe = action.retry_is_safe();
         let result = self.service().execute(self.caller, self.mode, action, options).await?;
         Ok(self.outcome(result, retry_is_safe))
+    }
+
+    /// Executes a registration or a join. With `ttl_ms`, the entry gets a new lease.
+    pub async fn put_entry(&self, action: Action, ttl_ms: Option<u64>, options: WriteOptions) -> HandlerResult {
+        let Some(ttl_ms) = ttl_ms else { return self.execute(action, options).await };
+        if action.lease_bound_to().is_some() {
+            return Err(Rejection::malformed("pass either ttl_ms for a new lease, or lease for an existing one"));
+        }
+        check_ttl(ttl_ms)?;
+
+        // Boxed, so that the future of an ordinary write does not grow.
+        let result = Box::pin(self.service().acquire(self.caller, self.mode, action, ttl_ms, options)).await?;
+        Ok(self.outcome(result, false))
     }
 
     /// Reads a request that changes nothing: its options, and the other parameters.

@@ -111,7 +111,9 @@ async fn membership(request: &HttpRequest<'_>) -> HandlerResult {
 async fn join(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, _, sent) = request.read_command(body).await?;
     let (group, member) = (request.segment(&GROUP)?, request.segment(&MEMBER)?);
-    request.execute(parse_optional_json::<JoinBody>(&sent)?.action(group, member)?, options).await
+    let join = parse_optional_json::<JoinBody>(&sent)?;
+    let ttl_ms = join.ttl_ms;
+    request.put_entry(join.action(group, member)?, ttl_ms, options).await
 }
 
 async fn leave(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {

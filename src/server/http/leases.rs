@@ -102,9 +102,7 @@ async fn list(request: &HttpRequest<'_>) -> HandlerResult {
 async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, _, sent) = request.read_command(body).await?;
     let CreateLeaseBody { ttl_ms, lease } = parse_json(&sent)?;
-    if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
-        return Err(Rejection::malformed(format!("ttl_ms has to be from {TTL_MS_MIN} to {TTL_MS_MAX}")));
-    }
+    check_ttl(ttl_ms)?;
     let action = Action::CreateLease { lease: lease.map(|id| id.parse()).transpose()?, ttl_ms, credential: None };
     let retry_is_safe = action.retry_is_safe();
     match request.service().execute(request.caller, request.mode, action, options).await? {
@@ -116,6 +114,13 @@ async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
         }
         result => Ok(request.outcome(result, retry_is_safe)),
     }
+}
+
+pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), Rejection> {
+    if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
+        return Err(Rejection::malformed(format!("ttl_ms has to be from {TTL_MS_MIN} to {TTL_MS_MAX}")));
+    }
+    Ok(())
 }
 
 async fn status(request: &HttpRequest<'_>) -> HandlerResult {

@@ -45,7 +45,8 @@ pub fn routes() -> Vec<Route> {
             .named("names", "register", "Registers a name.")
             .description(
                 "Only registers a free name, unless a condition is given. Conditions cannot be combined. If the same \
-                 owner and lease already hold the name, only its meta changes, and the token stays the same.",
+                 owner and lease already hold the name, only its meta changes, and the token stays the same. \
+                 With `ttl_ms` every request has a new lease, so a repeated request finds the name taken.",
             )
             .params(&[NAME, TAKEOVER, IF_TOKEN])
             .params(WRITE_OPTIONS)
@@ -100,7 +101,9 @@ async fn whereis(request: &HttpRequest<'_>) -> HandlerResult {
 async fn register(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, mut params, sent) = request.read_conditional_command(body).await?;
     let (name, condition) = (request.segment(&NAME)?, condition(request, &mut params)?);
-    request.execute(parse_json::<RegisterBody>(&sent)?.action(name, condition)?, options).await
+    let registration = parse_json::<RegisterBody>(&sent)?;
+    let ttl_ms = registration.ttl_ms;
+    request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
 }
 
 async fn unregister(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {

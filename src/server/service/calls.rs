@@ -18,7 +18,7 @@ use crate::registry::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, Q
 /// A command without an answer may have been applied.
 const NO_ANSWER: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
 
-type CommandResult<T> = Result<Reply<T>, CommandFailure>;
+pub(super) type CommandResult<T> = Result<Reply<T>, CommandFailure>;
 
 /// The part of [`CommandOptions`] that a caller may choose. Whose leases it may use is not among
 /// them: the service takes that from the credential.

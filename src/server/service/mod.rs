@@ -9,12 +9,14 @@
 //! - [`connections`]: the connections and streams that callers hold
 //! - [`audit`]: the log of who did what
 //! - [`calls`]: commands, queries, keep-alives, watches and messages
+//! - [`acquire`]: a name or membership together with a new lease
 //! - [`changed`]: the change check
 //! - [`deletion`]: deletion by prefix
 //! - [`visibility`]: the part of a list or a stream that a caller may read
 //! - [`cluster`]: the cluster's status and members, conflicts, faults
 //! - [`tenants`]: who uses the registries, and revoking the leases of a credential
 
+mod acquire;
 mod audit;
 mod calls;
 mod changed;

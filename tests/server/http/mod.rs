@@ -1,5 +1,6 @@
 //! The HTTP API on a real socket, in front of in-memory registries.
 
+mod acquire;
 mod admission;
 mod api;
 mod arbitrary;

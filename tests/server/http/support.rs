@@ -30,6 +30,8 @@ use tokio::time::Instant;
 pub struct Scripted {
     pub mode: Mode,
     pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
+    /// The results of the next commands; `None` hangs. Any further command gets `outcome`.
+    pub first_outcomes: Mutex<VecDeque<Option<CommandResult>>>,
     pub answer: Mutex<Result<Reply<Answer>, QueryFailure>>,
     /// The answers to the next queries. Any further query gets `answer`.
     pub first_answers: Mutex<VecDeque<Reply<Answer>>>,
@@ -39,6 +41,8 @@ pub struct Scripted {
     pub watches: Mutex<VecDeque<Result<WatchScript, WatchFailure>>>,
     pub asked: Mutex<Option<Asked>>,
 }
+
+pub type CommandResult = Result<Reply<Outcome>, CommandFailure>;
 
 /// The result of one lease's keep-alive.
 pub type KeepAliveResult = Result<KeepAliveReply, Refusal>;
@@ -71,6 +75,7 @@ impl Scripted {
             mode,
             outcome: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             answer: Mutex::new(Err(QueryFailure(FailureReason::Starting))),
+            first_outcomes: Mutex::default(),
             first_answers: Mutex::default(),
             batched: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             kept: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
@@ -88,7 +93,12 @@ impl Registry for Scripted {
 
     async fn execute(&self, action: Action, _: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Command(action));
-        self.outcome.lock().unwrap().clone()
+        let first = self.first_outcomes.lock().unwrap().pop_front();
+        match first {
+            Some(Some(result)) => result,
+            Some(None) => std::future::pending().await,
+            None => self.outcome.lock().unwrap().clone(),
+        }
     }
 
     async fn query(&self, query: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {

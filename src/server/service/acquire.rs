@@ -1,0 +1,103 @@
+//! Registers a name, or joins a group, together with a new lease.
+//!
+//! The request is made of two ordinary commands, so it needs nothing new from the registries. They
+//! need not be atomic: the caller learns the lease's id only from a successful response, and a
+//! lease that nobody keeps alive expires. The outcome of the request is that of the entry alone.
+
+use quorate_api::{
+    Action, Answer, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query, Refusal, Reply,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::Service;
+use super::calls::{CommandResult, WriteOptions};
+use super::principal::{Forbidden, Principal};
+use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
+
+const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);
+
+impl Service {
+    /// Creates a lease, and applies a registration or a join under it. All steps share one
+    /// deadline. The request is not idempotent, because a repetition gets another lease.
+    pub async fn acquire(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        mut action: Action,
+        ttl_ms: u64,
+        options: WriteOptions,
+    ) -> Result<CommandResult<Outcome>, Forbidden> {
+        caller.check_action(&action)?;
+        if let Some(rejection) = self.reject_if_taken(caller, mode, &action, options).await? {
+            return Ok(rejection);
+        }
+
+        // A peer that acknowledges the entry also has the lease, which this node created earlier.
+        let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
+        let lease = match self.execute(caller, mode, create, WriteOptions { acks: 1, ..options }).await? {
+            Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
+            // Two callers that share a lease could both be granted the name.
+            Ok(_) => {
+                let why = "the generated lease id is in use; send the request again".to_owned();
+                return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(why))));
+            }
+            // Even if the lease may exist, the entry has certainly not been written.
+            Err(failure) => return Ok(Err(CommandFailure::NotApplied(failure.into()))),
+        };
+        if Instant::now() >= options.deadline {
+            return Ok(Err(TOO_LATE));
+        }
+
+        let (Action::Register { lease: bound, .. } | Action::Join { lease: bound, .. }) = &mut action else {
+            unreachable!("only names and memberships are bound to leases");
+        };
+        *bound = Some(lease.clone());
+        let result = self.execute(caller, mode, action, options).await?;
+        match result.as_ref().map(|reply| &reply.value) {
+            Ok(Outcome::Granted { .. } | Outcome::Held { .. }) => {}
+            // The second step took longer than the ttl. A new request can succeed.
+            Ok(Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown)) => return Ok(Err(TOO_LATE)),
+            // After an unknown outcome, this also frees a name that nobody knows they hold.
+            Ok(_) | Err(_) => self.discard_lease(mode, lease, options.deadline).await,
+        }
+        Ok(result)
+    }
+
+    /// Reads a name that has to be free, so that candidates who poll cause no writes. Returns the
+    /// result of the whole request if the name is taken, or if the read fails.
+    async fn reject_if_taken(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        action: &Action,
+        options: WriteOptions,
+    ) -> Result<Option<CommandResult<Outcome>>, Forbidden> {
+        let Action::Register { name, condition: condition @ (Condition::Free | Condition::Absent), .. } = action else {
+            return Ok(None);
+        };
+        let read = QueryOptions {
+            forward: options.forward,
+            ..QueryOptions::new(options.deadline, Consistency::default_of(mode))
+        };
+
+        let query = Query::Whereis { name: name.clone(), token: None };
+        Ok(match self.query(caller, mode, query, &read).await? {
+            Ok(Reply { value: Answer::Entry(current), revision, provenance }) => {
+                let refusal = match condition {
+                    Condition::Absent => Refusal::NameExists { current },
+                    _ => Refusal::NameTaken { current },
+                };
+                Some(Ok(Reply { value: Outcome::Refused(refusal), revision, provenance }))
+            }
+            Ok(_) => None,
+            Err(QueryFailure(reason)) => Some(Err(CommandFailure::NotApplied(reason))),
+        })
+    }
+
+    /// Revokes the lease of a failed request. If that fails too, the lease expires after its ttl.
+    /// The audit log is bypassed, because it would report that an admin had revoked a lease.
+    async fn discard_lease(&self, mode: Mode, lease: LeaseId, deadline: Instant) {
+        let revoke = Action::RevokeLease { lease, by: None };
+        let _ = timeout_at(deadline, self.registry(mode).execute(revoke, &CommandOptions::new(deadline))).await;
+    }
+}
