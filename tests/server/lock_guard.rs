@@ -10,7 +10,7 @@ use test_support::{temporary, until};
 use super::bad_day::{Job, LogPipe, Network};
 use super::doc_examples::lacks;
 use super::lock::lock;
-use super::nodes::{Nodes, stderr};
+use super::nodes::{Nodes, QUORATE, stderr};
 
 /// Starts workers that get away in different ways. Each appends its name to `beats`, ignores
 /// SIGTERM, and ends with the test's directory.
@@ -129,7 +129,7 @@ fn a_killed_guard_takes_the_command_along_but_not_what_was_started_before_lock()
     let script = format!(r#"touch here; {bystander} & exec "$0" lock job -- sh -c "$1""#);
     let killer = "setsid sleep 30 & echo $! > worker; kill -9 $PPID; wait";
     let mut command = Command::new("sh");
-    command.args(["-c", &script, super::nodes::QUORATE, killer]).current_dir(&dir).stderr(Stdio::null());
+    command.args(["-c", &script, QUORATE, killer]).current_dir(&dir).stderr(Stdio::null());
     command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));
     assert_eq!(Job::start(&mut command).ended().code(), Some(3));
     assert!(rustix::process::test_kill_process(pid(dir.path(), "worker")).is_err());
@@ -190,9 +190,46 @@ fn process_1_reaps_orphans_and_gets_signals() {
     each(&cases, |port, flag, args| {
         let dir = temporary();
         let mut command = Command::new("unshare");
-        command.args(unshare).args([flag, super::nodes::QUORATE]).args(*args).args(["--", "sh", "-c", script]);
+        command.args(unshare).args([flag, QUORATE]).args(*args).args(["--", "sh", "-c", script]);
         command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{port}")).current_dir(&dir).stderr(Stdio::null());
         assert_eq!(Job::start(&mut command).ended().code(), Some(128 + 15), "{flag} {args:?}");
         assert_eq!(read(dir.path(), "ended"), "clean\n", "{flag} {args:?}");
     });
+}
+
+#[test]
+fn descendants_that_proc_hides_get_sigterm_and_are_killed() {
+    let hide = "mount -t proc -o hidepid=2 proc /proc";
+    if !Command::new("unshare").args(["--mount", "sh", "-c", hide]).output().is_ok_and(|it| it.status.success()) {
+        return test_support::skipped("needs root and a mount namespace");
+    }
+    // An unreadable program is not dumpable, so it is hidden like one with a file capability.
+    let setup = format!(
+        r#"{hide}; chmod 777 .; install -m 111 /bin/sh hidden; touch quorate; mount --bind "$0" quorate
+        exec setpriv --reuid 65534 --regid 65534 --clear-groups ./quorate lock job -- sh -c "$1""#
+    );
+    // The subshells use up the process ids that the guard tries after a child has ended.
+    let worker = r#"trap 'echo $0 >> terminated' TERM
+        for n in $(seq 100); do (:); done
+        [ $0 = inner ] || ./hidden -c "$WORKER" inner &
+        echo $$ > $0
+        while [ -e hidden ]; do sleep 0.05 & wait $!; done"#;
+    let script = r#"for n in $(seq 100); do (:); done
+        ./hidden -c "$WORKER" outer &
+        until [ -s outer ] && [ -s inner ]; do sleep 0.05; done
+        [ ! -e /proc/$(cat outer)/stat ] && [ ! -e /proc/$(cat inner)/stat ]"#;
+
+    let nodes = Nodes::start(1, &[]);
+    // Another user may be unable to reach the build directory.
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-ec", &setup, QUORATE, script]).env("WORKER", worker).current_dir(&dir);
+    command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));
+    let mut job = Job::start(&mut command);
+    assert_eq!(job.ended().code(), Some(0), "the workers should have been hidden");
+
+    for worker in ["outer", "inner"] {
+        assert!(rustix::process::test_kill_process(pid(dir.path(), worker)).is_err(), "{worker} has survived");
+    }
+    assert_eq!(read(dir.path(), "terminated").matches("outer").count(), 1);
 }

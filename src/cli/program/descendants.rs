@@ -3,7 +3,7 @@
 //! On Linux an orphan becomes a child of this process. So no descendant can leave the tree, and
 //! this process has descendants exactly as long as it has children. Elsewhere orphans get away.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::c_int;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -126,18 +126,48 @@ pub fn children() -> Vec<pid_t> {
 
 /// Returns the descendants of a process, given each process with its parent. Parents come first, so
 /// that a script gets its signal before it sees its child end and runs the next line.
-fn below(root: pid_t, parents: impl Iterator<Item = (pid_t, pid_t)>) -> Vec<pid_t> {
+/// `unlisted` returns further children of a process. The spared ones are left out with theirs.
+fn below(
+    root: pid_t,
+    parents: &BTreeMap<pid_t, pid_t>,
+    unlisted: impl Fn(pid_t) -> Vec<pid_t>,
+    is_spared: impl Fn(pid_t) -> bool,
+) -> Vec<pid_t> {
     let mut children = HashMap::<pid_t, Vec<pid_t>>::new();
     for (pid, parent) in parents {
-        children.entry(parent).or_default().push(pid);
+        children.entry(*parent).or_default().push(*pid);
     }
-    let mut found = children.remove(&root).unwrap_or_default();
+
+    let mut found = vec![root];
+    let mut seen = HashSet::from([root]);
     let mut next = 0;
-    while let Some(pid) = found.get(next) {
-        found.extend(children.remove(pid).unwrap_or_default());
+    while let Some(&parent) = found.get(next) {
+        let mut own = children.remove(&parent).unwrap_or_default();
+        // Only listed processes are asked, so that a chain of forks cannot prolong the search.
+        if parents.contains_key(&parent) {
+            own.extend(unlisted(parent));
+        }
+        own.retain(|child| seen.insert(*child) && !(parent == root && is_spared(*child)));
+        found.extend(own);
         next += 1;
     }
-    found
+    found.split_off(1)
+}
+
+/// Returns the children of a process, including those that `/proc` does not list.
+///
+/// With `hidepid`, even a process of the same user is hidden if it has a file capability or is not
+/// dumpable. The hidden children of a hidden process are found once their parent has been killed,
+/// because this process then adopts them. Some kernels lack these files, and they can miss a child
+/// while its siblings exit, so they only add to the list.
+#[cfg(target_os = "linux")]
+fn children_of(pid: pid_t) -> Vec<pid_t> {
+    let mut children = Vec::new();
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+        let ids = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        children.extend(ids.split_whitespace().filter_map(|id| id.parse::<pid_t>().ok()));
+    }
+    children
 }
 
 /// Returns the descendants of this process, without some children and their descendants.
@@ -165,8 +195,7 @@ fn list_without(spared: &[pid_t]) -> Vec<pid_t> {
     };
     let parents = entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?));
     let is_spared = |pid| local(pid).is_some_and(|pid| spared.contains(&pid));
-    let parents = parents.filter(|(pid, parent)| *parent != own[0] || !is_spared(*pid));
-    below(own[0], parents).into_iter().filter_map(local).collect()
+    below(own[0], &parents.collect(), children_of, is_spared).into_iter().filter_map(local).collect()
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -177,5 +206,5 @@ fn list_without(spared: &[pid_t]) -> Vec<pid_t> {
         let mut ids = line.split_whitespace().map(str::parse);
         Some((ids.next()?.ok()?, ids.next()?.ok()?))
     });
-    below(std::process::id() as pid_t, parents.filter(|(pid, _)| !spared.contains(pid)))
+    below(std::process::id() as pid_t, &parents.collect(), |_| Vec::new(), |pid| spared.contains(&pid))
 }
