@@ -35,8 +35,8 @@ async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
         Err(exit) => return exit,
     };
     let advertised = first.voters().filter_map(|voter| voter.http.as_ref());
-    let urls = connect.urls().iter().chain(advertised).collect::<BTreeSet<_>>();
-    let clients = urls.into_iter().filter_map(|url| connect.client_of(url).ok()).collect::<Vec<_>>();
+    let urls = connect.urls().into_iter().chain(advertised.cloned()).collect::<BTreeSet<_>>();
+    let clients = urls.iter().filter_map(|url| connect.client_of(url).ok()).collect::<Vec<_>>();
     let reports = join_all(clients.iter().map(Client::survey_ready)).await.concat();
     let statuses = reports.iter().filter_map(|report| report.status.clone().ok());
     let of_cluster = statuses.filter(|status| status.cluster == first.cluster);

@@ -10,7 +10,7 @@ use quorate_server::number;
 use rand::seq::SliceRandom;
 
 use super::Exit;
-use super::control::first_port;
+use super::control::{dev_urls, first_url};
 use super::output::Format;
 
 #[derive(Args, Clone, Debug)]
@@ -31,13 +31,8 @@ pub(super) struct Connect {
 #[derive(Args, Clone, Debug)]
 pub(super) struct Servers {
     /// Servers of the cluster; if one cannot answer, the next is tried
-    #[arg(
-        long,
-        env = "QUORATE_ENDPOINTS",
-        value_name = "URL,…",
-        value_delimiter = ',',
-        default_values_t = [format!("http://127.0.0.1:{}", first_port())]
-    )]
+    /// [default: all servers of a running `quorate dev`, or else 127.0.0.1:7401]
+    #[arg(long, env = "QUORATE_ENDPOINTS", value_name = "URL,…", value_delimiter = ',')]
     endpoints: Vec<String>,
     /// Use only servers of the cluster with this id, which `quorate cluster` shows
     #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
@@ -100,8 +95,8 @@ impl Connect {
     }
 
     /// Returns the URLs of `--endpoints`.
-    pub fn urls(&self) -> &[String] {
-        &self.servers.endpoints
+    pub fn urls(&self) -> Vec<String> {
+        self.servers.urls()
     }
 
     /// Returns a client that has only this endpoint.
@@ -121,6 +116,16 @@ impl Connect {
 }
 
 impl Servers {
+    fn urls(&self) -> Vec<String> {
+        if !self.endpoints.is_empty() {
+            return self.endpoints.clone();
+        }
+        // `quorate dev` needs no access token, and a secret must not go to a discovered address.
+        let has_credential = self.credential_file.is_some() || std::env::var_os("QUORATE_CREDENTIAL").is_some();
+        let discovered = if has_credential { None } else { dev_urls() };
+        discovered.unwrap_or_else(|| vec![first_url()])
+    }
+
     pub fn has_certificate(&self) -> bool {
         self.tls_cert.is_some()
     }
@@ -150,7 +155,7 @@ impl Servers {
             )));
         }
         let cluster_id = self.cluster_id.as_deref().unwrap_or_default();
-        files.add_to(Client::builder().endpoints(&self.endpoints).cluster_id(cluster_id).mode(mode).timeout(timeout))
+        files.add_to(Client::builder().endpoints(self.urls()).cluster_id(cluster_id).mode(mode).timeout(timeout))
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path, Request, State};
@@ -11,6 +12,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use quorate_client::Caller;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
@@ -22,10 +24,49 @@ pub const PORT_BELOW: u16 = 1;
 pub(super) const HTTP_PORT: u16 = 7401;
 /// The variable with the first node's port, for `quorate dev` and the commands on its cluster.
 pub(super) const PORT_VARIABLE: &str = "QUORATE_DEV_PORT";
+/// The timeout of each request that looks for `quorate dev`. A closed port fails immediately.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the port of the first node, which commands ask by default, as the user has written it.
 pub(super) fn first_port() -> String {
     std::env::var(PORT_VARIABLE).ok().filter(|port| !port.is_empty()).unwrap_or_else(|| HTTP_PORT.to_string())
+}
+
+pub(super) fn first_url() -> String {
+    format!("http://127.0.0.1:{}", first_port())
+}
+
+/// Returns the servers of `quorate dev`, running ones first, or none if it does not run.
+///
+/// The ports after the default one are never guessed: on a production machine, they may belong to
+/// another cluster or another program.
+pub(super) fn dev_urls() -> Option<Vec<String>> {
+    static URLS: LazyLock<Option<Vec<String>>> = LazyLock::new(|| {
+        // The caller may be inside a runtime already, so this one needs its own thread.
+        let discovery = std::thread::Builder::new().spawn(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+            runtime.block_on(discover())
+        });
+        discovery.ok()?.join().ok()?
+    });
+    URLS.clone()
+}
+
+async fn discover() -> Option<Vec<String>> {
+    let port = first_port().parse::<u16>().ok()?.checked_sub(PORT_BELOW)?;
+    let control = Caller::new(&format!("http://127.0.0.1:{port}")).ok()?;
+    let (_, body) = control.get("/nodes", DISCOVERY_TIMEOUT).await.ok()?;
+    let mut nodes = serde_json::from_slice::<Vec<NodeBody>>(&body).ok()?;
+
+    // Any local user can open the control port. That must not divert requests from a server that
+    // requires access tokens, because an agent forwards those of its callers.
+    let status = Caller::new(&first_url()).ok()?.status("/v1/credential", DISCOVERY_TIMEOUT).await;
+    if nodes.is_empty() || status == Ok(StatusCode::UNAUTHORIZED.as_u16()) {
+        return None;
+    }
+
+    nodes.sort_by_key(|node| node.condition != ProcessState::Running);
+    Some(nodes.into_iter().map(|node| node.url).collect())
 }
 
 /// The nodes of a local cluster, by their ids.
@@ -89,8 +130,10 @@ pub async fn serve(listener: std::net::TcpListener, nodes: Arc<LocalNodes>) -> i
     axum::serve(TcpListener::from_std(listener)?, router).await
 }
 
+/// Lists the nodes, except those that have exited because they were removed from the cluster.
 async fn list(State(nodes): State<Arc<LocalNodes>>) -> Response {
-    json(&nodes.iter().map(|(id, node)| describe(*id, node)).collect::<Vec<_>>())
+    let members = nodes.iter().filter(|(_, node)| !node.process.is_finished());
+    json(&members.map(|(id, node)| describe(*id, node)).collect::<Vec<_>>())
 }
 
 async fn act(State(nodes): State<Arc<LocalNodes>>, Path((id, action)): Path<(u16, NodeAction)>) -> Response {

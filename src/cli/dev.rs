@@ -139,8 +139,8 @@ impl DevArgs {
         let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return };
         let (first_url, last_url) = (self.url(*first), self.url(*last));
         println!("\nTry:");
-        println!("  quorate register billing --owner me --endpoints {first_url}");
-        println!("  quorate whereis billing --endpoints {last_url}");
+        println!("  quorate register hello --owner me --endpoints {first_url}");
+        println!("  quorate whereis hello --endpoints {last_url}");
         if ids.len() > 1 {
             let port =
                 if self.http_port == HTTP_PORT { String::new() } else { format!(" --http-port {}", self.http_port) };

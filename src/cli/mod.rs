@@ -4,6 +4,7 @@
 //! - [`connect`], [`output`]: how commands call servers and print what they get
 //! - [`registry`], [`hold`], [`lease`], [`conflicts`], [`batch`], [`watch`], [`messages`]: names,
 //!   groups and what belongs to them
+//! - [`keep_meta`]: registering and joining without erasing a meta
 //! - [`delete_prefix`]: the deletion of many names or members
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`run_check`]: the health check of `run`
@@ -14,6 +15,7 @@
 //! - [`tenants`]: who uses the registries, and revoking the leases of a credential
 //! - [`systemd`]: what a server or an agent reports to its service manager
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
+//! - [`completions`]: the completion scripts for shells
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
 mod agent;
@@ -21,6 +23,7 @@ mod backup;
 mod batch;
 mod can_stop;
 mod cluster;
+mod completions;
 mod conflicts;
 mod connect;
 mod control;
@@ -29,6 +32,7 @@ mod delete_prefix;
 mod dev;
 mod health;
 mod hold;
+mod keep_meta;
 mod lease;
 mod local;
 mod lock;
@@ -48,12 +52,10 @@ mod systemd;
 mod tenants;
 mod watch;
 
-use std::io::Write;
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
-use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use clap_complete::Shell;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_server::{LogQueue, STDERR, STDOUT};
 use quorate_server::{RELEASE, Versions};
 
@@ -139,16 +141,10 @@ enum Command {
     #[command(subcommand)]
     Credential(credential::CredentialCommand),
     /// Prints completions for your shell
-    Completions(CompletionsArgs),
+    Completions(completions::CompletionsArgs),
     #[cfg(feature = "referee")]
     #[command(flatten)]
     Referee(referee::RefereeCommand),
-}
-
-#[derive(Args, Debug)]
-struct CompletionsArgs {
-    /// The shell; save the output where it looks for completions
-    shell: Shell,
 }
 
 /// The groups in which `--help` lists the commands.
@@ -240,7 +236,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Conflicts(args) => conflicts::run(args),
         Command::Cluster(args) => cluster::run(args),
         Command::Usage(args) => tenants::show_usage(args),
-        Command::Completions(args) => Ok(print_completions(&args)),
+        Command::Completions(args) => Ok(completions::run(&args, Cli::command())),
         Command::Lock(args) => return lock::run(args),
         Command::Run(args) => return run::run(args),
         Command::Credential(command) => Ok(credential::run(command)),
@@ -265,14 +261,6 @@ fn in_one_line(error: &anyhow::Error) -> String {
 fn usage(why: &str) -> Exit {
     STDERR.last_line(&format!("quorate: {why}"));
     Exit::Usage
-}
-
-fn print_completions(args: &CompletionsArgs) -> Exit {
-    let mut completions = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "quorate", &mut completions);
-    // A reader that hangs up ends the printing, not the command.
-    let _ = std::io::stdout().lock().write_all(&completions);
-    Exit::Yes
 }
 
 /// Makes the files and directories that this process creates from now on its user's alone. sled

@@ -16,6 +16,7 @@ use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::delete_prefix::{self, PrefixArgs};
 use super::hold::{hold_membership, hold_name, parse_ttl, reporting_client};
+use super::keep_meta;
 use super::output::{Format, print_answer, print_outcome};
 
 #[derive(Subcommand, Debug)]
@@ -26,9 +27,9 @@ pub(super) enum RegistryCommand {
         /// The owner, such as its address or process id
         #[arg(long)]
         owner: Owner,
-        /// A JSON object to store with the name
-        #[arg(long, value_name = "JSON", default_value = "{}")]
-        meta: Meta,
+        /// A JSON object to store with the name [default: this owner's current meta, or {}]
+        #[arg(long, value_name = "JSON")]
+        meta: Option<Meta>,
         #[command(flatten)]
         until: UntilArgs,
         #[command(flatten)]
@@ -82,9 +83,9 @@ pub(super) enum RegistryCommand {
     Join {
         group: Group,
         member: Member,
-        /// A JSON object to store with the membership
-        #[arg(long, value_name = "JSON", default_value = "{}")]
-        meta: Meta,
+        /// A JSON object to store with the membership [default: its current meta; with --ttl, {}]
+        #[arg(long, value_name = "JSON")]
+        meta: Option<Meta>,
         #[command(flatten)]
         until: UntilArgs,
         #[command(flatten)]
@@ -237,6 +238,8 @@ impl From<PartArgs> for Page {
 /// A command whose arguments are valid.
 enum ParsedCommand {
     Command(Action, CallOptions),
+    /// A registration or a join without `--meta`.
+    KeepMeta(Action, CallOptions),
     Query(Query, CallOptions),
     DeletePrefix(DeletePrefixBody, CallOptions),
     /// An entry that lasts until this command ends.
@@ -258,6 +261,12 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
             Ok(reply) => print_outcome(&action, &reply, format),
             Err(error) => connect::report(&error),
         },
+        ParsedCommand::KeepMeta(action, options) => {
+            match keep_meta::execute(&client.with_options(options), &action).await {
+                Ok(reply) => print_outcome(&action, &reply, format),
+                Err(error) => connect::report(&error),
+            }
+        }
         ParsedCommand::DeletePrefix(request, options) => {
             delete_prefix::run(&client.with_options(options), request, format).await
         }
@@ -299,11 +308,13 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
     };
     Ok(match command {
         RegistryCommand::Register { name, owner, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
+            let meta = meta.unwrap_or_else(Meta::empty);
             let election =
                 Election::new(&reporting_client(connect)?.with_options(write(acks)?), name, owner)?.ttl(ttl).meta(meta);
             ParsedCommand::Hold(Box::pin(hold_name(election, connect.format())))
         }
         RegistryCommand::Join { group, member, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
+            let meta = meta.unwrap_or_else(Meta::empty);
             let group = quorate_client::Group::new(&reporting_client(connect)?.with_options(write(acks)?), group)?;
             ParsedCommand::Hold(Box::pin(hold_membership(group, member, meta, ttl, connect.format())))
         }
@@ -315,13 +326,13 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
                 if_none_match: condition.if_absent.then_some("*"),
             };
             let condition = fields.parse(connect.mode)?;
-            ParsedCommand::Command(Action::register(name, owner, meta, lease).with_condition(condition), write(acks)?)
+            put_entry(meta, write(acks)?, |meta| Action::Register { name, owner, meta, lease, condition })
         }
         RegistryCommand::Unregister { name: Some(name), token: text, acks, .. } => {
             ParsedCommand::Command(Action::Unregister { name, token: token(text)? }, write(acks)?)
         }
         RegistryCommand::Join { group, member, meta, until: UntilArgs { lease, .. }, acks, .. } => {
-            ParsedCommand::Command(Action::Join { group, member, meta, lease }, write(acks)?)
+            put_entry(meta, write(acks)?, |meta| Action::Join { group, member, meta, lease })
         }
         RegistryCommand::Leave { group: Some(group), member: Some(member), token: text, acks, .. } => {
             ParsedCommand::Command(Action::Leave { group, member, token: token(text)? }, write(acks)?)
@@ -345,4 +356,11 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
             ParsedCommand::Query(Query::Groups { page: page.into() }, read(consistency)?)
         }
     })
+}
+
+fn put_entry(meta: Option<Meta>, options: CallOptions, action: impl FnOnce(Meta) -> Action) -> ParsedCommand {
+    match meta {
+        Some(meta) => ParsedCommand::Command(action(meta), options),
+        None => ParsedCommand::KeepMeta(action(Meta::empty()), options),
+    }
 }

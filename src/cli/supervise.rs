@@ -90,6 +90,11 @@ impl Supervised {
         self.shared.lock().pid.map(|pid| pid.as_raw_nonzero().get().cast_unsigned())
     }
 
+    /// Returns whether the child has exited and will never be started again.
+    pub fn is_finished(&self) -> bool {
+        self.thread.is_finished()
+    }
+
     pub fn condition(&self) -> ProcessState {
         let state = self.shared.lock();
         match (state.pid, state.paused) {
@@ -138,7 +143,7 @@ impl Supervised {
             one.shared.changed.notify_all();
         }
         let deadline = Instant::now() + within;
-        while Instant::now() < deadline && all.iter().any(|one| !one.thread.is_finished()) {
+        while Instant::now() < deadline && all.iter().any(|one| !one.is_finished()) {
             thread::sleep(Duration::from_millis(10));
         }
     }

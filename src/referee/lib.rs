@@ -88,7 +88,7 @@ pub use crate::run::workload::context::Settings;
 pub use crate::saved::{ReadError, read_runs};
 pub use crate::systems::leftovers::CleanError;
 pub use crate::systems::process::shell_word;
-pub use crate::systems::{TestEnvironment, decides, system_named};
+pub use crate::systems::{TestEnvironment, decides, system_named, system_names};
 
 pub mod export {
     pub use crate::formats::export::{edn, edn_of_many, log, registers};

@@ -1,6 +1,7 @@
 //! Systems of the user's: nodes for Maelstrom, and servers that a file describes.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -107,7 +108,7 @@ fn a_node_that_crashes_is_silent_or_prints_no_message_gets_an_error_with_its_own
     let Some(example) = Example::of("maelstrom") else { return };
     for (command, parts) in [
         ("echo out of luck >&2; exit 7", &["it has crashed (exit status: 7)", "out of luck"][..]),
-        ("echo pondering >&2; sleep 100", &["did not answer \"init\"", "pondering"]),
+        ("echo pondering >&2; sleep 100", &["did not answer \"init\"", "flush standard output", "pondering"]),
         ("echo; echo Hello; sleep 100", &["line 2 of its output is no message", "Hello"]),
         ("cat /dev/zero", &["line 1 of its output is longer than"]),
         ("./node.py", &["chmod +x"]),
@@ -117,6 +118,19 @@ fn a_node_that_crashes_is_silent_or_prints_no_message_gets_an_error_with_its_own
     }
     let example = example.edit("raft.py", "body[\"to\"]", "body[\"too\"]");
     example.assert_error("maelstrom:./raft.py", "", &["calm", "it has crashed", "KeyError: 'too'"]);
+}
+
+#[test]
+fn the_user_is_not_asked_to_fix_a_built_in_adapter_that_is_slow() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let python = example.0.path().join("python3");
+    fs::write(&python, "#!/bin/sh\ncase $* in *adapter.py*) exec sleep 100 ;; esac\n").unwrap();
+    fs::set_permissions(&python, fs::Permissions::from_mode(0o755)).unwrap();
+    let path = format!("{}:{}", example.0.path().display(), std::env::var("PATH").unwrap());
+
+    let done = example.command("cp-agent", "--faults none").env("PATH", path).output().unwrap();
+    let printed = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+    assert!(printed.contains("may be overloaded") && !printed.contains("flush"), "{printed}");
 }
 
 #[test]

@@ -250,3 +250,28 @@ fn shells_can_complete_every_command() {
         }
     }
 }
+
+#[test]
+fn bash_completes_the_values_of_flags_and_offers_files_only_for_paths() {
+    let dir = test_support::temporary();
+    std::fs::write(dir.path().join("script"), run(1, &["completions", "bash"]).stdout).unwrap();
+    let script = r#". ./script; COMP_WORDS=(quorate "$@"); COMP_CWORD=$#
+        _quorate quorate "${COMP_WORDS[$#]}" "${COMP_WORDS[$# - 1]}"; echo "${COMPREPLY[@]}""#;
+    for (typed, offered) in [
+        ("register --mode ", "cp ap"),
+        ("lease create --mode a", "ap"),
+        ("serve --mode ", "cp ap"),
+        ("agent --service-mode ", "cp ap"),
+        ("compare --systems et", "etcd etcd-stale"),
+        ("campaign --faults hal", "halves"),
+        ("compare --net ", "loopback netns"),
+        ("check --model k", "kv"),
+        ("dev --conflicts o", "oldest"),
+        ("register --owner ", ""),
+        ("register --credential-file ", "script"),
+    ] {
+        let mut bash = Command::new("bash");
+        bash.args(["-c", script, "bash"]).args(typed.split(' ')).current_dir(&dir);
+        assert_eq!(stdout(&bash.output().unwrap()).trim(), offered, "{typed}");
+    }
+}

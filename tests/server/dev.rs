@@ -1,19 +1,21 @@
 //! `quorate dev`: its nodes are killed, removed, added and cut off.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
+use quorate_server::{Rights, create_credential};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 use test_support::{temporary, until};
 
 use super::cli::{expect, run};
 use super::http::raw;
-use super::nodes::QUORATE;
+use super::nodes::{Nodes, QUORATE, stderr};
 
 /// A running `quorate dev`, and what it has printed.
 pub struct Dev {
@@ -234,4 +236,56 @@ fn a_port_in_use_is_an_error_that_names_the_flag() {
     let printed = expect(port, &args, 3, "choose another --http-port");
     assert_eq!(printed, "");
     assert!(!data.exists(), "the data directory was made although the cluster could not start");
+}
+
+fn without_endpoints(port: u16, args: &str) -> Command {
+    let mut command = Command::new(QUORATE);
+    command.args(args.split(' ')).env("QUORATE_DEV_PORT", port.to_string()).env_remove("QUORATE_ENDPOINTS");
+    command
+}
+
+#[test]
+fn commands_without_endpoints_work_while_the_first_server_is_down() {
+    let dir = temporary();
+    let dev = Dev::start(&dir, free_ports(), &["--nodes", "3"]);
+    dev.says("Ctrl-C ends the cluster");
+    let succeeds = |args: &str| without_endpoints(dev.port, args).output().unwrap().status.success();
+    for fault in ["pause 1", "kill 1"] {
+        assert!(succeeds(fault));
+        for args in ["names", "register x --owner y", "lock job --no-wait -- true", "cluster", "usage"] {
+            until(args, || succeeds(args));
+        }
+    }
+    // Endpoints that the user has chosen are never extended.
+    expect(dev.port, &["names", "--timeout-ms", "100"], 3, "check --endpoints");
+}
+
+#[test]
+fn another_program_on_the_control_port_cannot_divert_access_tokens() {
+    let dir = temporary();
+    let rights = Rights { name: "root".parse().unwrap(), read: Vec::new(), write: Vec::new(), admin: true };
+    let credential = create_credential(&rights);
+    let file = dir.path().join("credentials");
+    std::fs::write(&file, &credential.line).unwrap();
+    let port = free_ports();
+    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(port, port + 100)], &["--credentials", file.to_str().unwrap()]);
+    nodes.restart(0);
+    nodes.wait_ready(0);
+
+    let control = TcpListener::bind(("127.0.0.1", port - 1)).unwrap();
+    let body = json!([{"node": 1, "url": "http://127.0.0.1:1", "condition": "running"}]).to_string();
+    std::thread::spawn(move || {
+        for mut stream in control.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        }
+    });
+    let error = stderr(&without_endpoints(port, "names").output().unwrap());
+    assert!(error.contains("--credential-file"), "{error}");
+
+    nodes.kill(0);
+    let is_diverted = |command: &mut Command| stderr(&command.output().unwrap()).contains("127.0.0.1:1:");
+    let mut names = without_endpoints(port, "names --timeout-ms 100");
+    until("the list is well-formed", || is_diverted(&mut names));
+    assert!(!is_diverted(names.env("QUORATE_CREDENTIAL", &credential.token)));
 }

@@ -15,10 +15,10 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use test_support::{skipped, temporary};
+use test_support::{root, skipped, temporary};
 
 use super::dev::{Dev, free_ports};
-use super::nodes::{QUORATE, free_port};
+use super::nodes::{QUORATE, free_port, http};
 
 const SOON: Duration = Duration::from_secs(15);
 /// Enough for a stream that prints nothing until something happens.
@@ -32,6 +32,8 @@ const LANGUAGES: [(&str, &str, &str); 1] =
     [("python", "python3", "env PYTHONPATH={clients}/python PYTHONDONTWRITEBYTECODE=1 python3 -u -")];
 /// The first ports for clients and for nodes on the pages.
 const PRINTED_PORTS: [u16; 2] = [7401, 7501];
+/// The pages whose examples register names without a lease.
+const TOURS: [&str; 3] = ["README.md", "docs/cli.md", "docs/http-api.md"];
 
 /// Commands that belong together, and the comment before them.
 struct Block {
@@ -151,7 +153,7 @@ impl Run {
             .current_dir(self.dir.path())
             .env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()))
             .env("QUORATE_DEV_PORT", self.port.to_string())
-            .env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{}", self.port))
+            .env_remove("QUORATE_ENDPOINTS")
             .env("QUORATE_CONSUL", format!("127.0.0.1:{}", self.agent_ports[0]))
             .env("QUORATE_DNS", format!("127.0.0.1:{}", self.agent_ports[1]))
             .env("QUORATE_HTTP", format!("127.0.0.1:{}", self.port))
@@ -290,11 +292,37 @@ pub fn lacks(program: &str) -> bool {
 
 #[track_caller]
 fn on_fresh_cluster(page: &str, least: usize) {
-    if !lacks("curl") {
+    if !lacks("curl") && !lacks("jq") {
         let dir = temporary();
         let cluster = Dev::start(&dir, free_ports(), &[]);
         cluster.says("Ctrl-C ends the cluster");
         Run::new(cluster.port).page(page, least);
+        if TOURS.contains(&page) {
+            assert_blocks_no_other_page(page, cluster.port);
+        }
+    }
+}
+
+/// Checks that no other page's examples use a name that this page has left without a lease.
+/// `quorate dev` keeps such a name across restarts, so an election for it would wait forever.
+fn assert_blocks_no_other_page(page: &str, port: u16) {
+    let mut left = Vec::new();
+    for path in ["/v1/cp/names?consistency=stale", "/v1/ap/names"] {
+        // No page stops the third server, or cuts it off.
+        let list = http(port + 2, "GET", path, "").unwrap().json();
+        let permanent = list["names"].as_array().unwrap().iter().filter(|entry| entry["lease"].is_null());
+        left.extend(permanent.map(|entry| entry["name"].as_str().unwrap().to_owned()));
+    }
+    assert!(!left.is_empty(), "{page} leaves no name behind: remove it from TOURS");
+
+    let docs = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let pages = docs.chain([root().join("README.md")]).filter(|path| path.extension() == Some("md".as_ref()));
+    for other in pages.filter(|other| !other.ends_with(page)) {
+        let text = fs::read_to_string(&other).unwrap();
+        let code = text.split("```").skip(1).step_by(2).collect::<String>();
+        let mut words = code.split(|c: char| !c.is_alphanumeric() && c != '-');
+        let shared = words.find(|word| left.iter().any(|name| name == word));
+        assert_eq!(shared, None, "{page} leaves a name behind that {} uses", other.display());
     }
 }
 

@@ -40,6 +40,7 @@ mod holders;
 mod hostile;
 mod http;
 mod ill_nodes;
+mod keep_meta;
 mod large_pages;
 mod live_page;
 mod lock;

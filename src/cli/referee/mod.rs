@@ -7,7 +7,9 @@ mod compare;
 mod export;
 
 use clap::Subcommand;
+use quorate_referee::{FaultKind, HistoryModel, system_names};
 
+use self::compare::Net;
 use super::Exit;
 
 #[derive(Subcommand)]
@@ -31,5 +33,16 @@ pub fn run(command: RefereeCommand) -> anyhow::Result<Exit> {
         RefereeCommand::Campaign(args) => campaign::run(args),
         RefereeCommand::Clean(args) => Ok(clean::run(&args)),
         RefereeCommand::Compare(args) => compare::run(args),
+    }
+}
+
+/// Returns the values that a shell offers for a flag of these commands.
+pub fn values_of(flag: &str) -> Option<Vec<&'static str>> {
+    match flag {
+        "systems" => Some(system_names().collect()),
+        "faults" => Some(FaultKind::ALL.map(FaultKind::as_str).into_iter().chain(["none"]).collect()),
+        "net" => Some(vec![Net::Loopback.as_str(), Net::Netns.as_str()]),
+        "model" => Some(HistoryModel::ALL.map(HistoryModel::as_str).to_vec()),
+        _ => None,
     }
 }

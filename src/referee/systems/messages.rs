@@ -182,11 +182,14 @@ impl MessageClient {
         let kind = body["type"].clone();
         let Err(why) = self.request::<IgnoredAny>(body, Instant::now() + SETUP_TIMEOUT).await else { return Ok(()) };
         self.program.check()?;
+        let advice = match self.program.is_built_in {
+            true => "The machine may be overloaded: try again when it is idle, or with fewer --nodes",
+            false => "Answer it, end the line, and flush standard output",
+        };
         Err(self.program.error(match why {
-            RequestError::TimedOut => format!(
-                "it did not answer {kind} within {} s. Answer it, end the line, and flush standard output",
-                SETUP_TIMEOUT.as_secs()
-            ),
+            RequestError::TimedOut => {
+                format!("it did not answer {kind} within {} s. {advice}", SETUP_TIMEOUT.as_secs())
+            }
             why => format!("{kind} has failed with {why}"),
         }))
     }

@@ -137,9 +137,13 @@ fn other_names() -> impl Iterator<Item = &'static str> {
     built_in::systems().map(|(name, _)| name).chain(teaching::MODELS.iter().map(|model| model.name))
 }
 
-/// Lists the names of all systems without planted flaws.
+/// Returns the names of all built-in systems, except those with injected bugs.
+pub fn system_names() -> impl Iterator<Item = &'static str> {
+    OURS.iter().map(|(name, ..)| *name).chain(other_names())
+}
+
 fn all_names() -> String {
-    OURS.iter().map(|(name, ..)| *name).chain(other_names()).collect::<Vec<_>>().join(", ")
+    system_names().collect::<Vec<_>>().join(", ")
 }
 
 /// Returns whether the verdict on an item of `--systems` decides the result of a comparison. That

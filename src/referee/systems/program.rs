@@ -48,6 +48,8 @@ pub type LineHandler = Box<dyn Fn(OutputLine) + Send + Sync>;
 pub struct Program {
     /// Its name in errors, such as "node n2".
     label: String,
+    /// True if the program is part of the referee, so that the user cannot be asked to fix it.
+    pub is_built_in: bool,
     log: PathBuf,
     /// Dropped before its group, so that it gets its stop signal first.
     process: ServerProcess,
@@ -69,7 +71,7 @@ impl Program {
     pub fn new(label: String, command: &str, log: PathBuf, stop_signal: Signal) -> Self {
         let config = ProcessConfig::new("/bin/sh", vec!["-ec".to_owned(), command.to_owned()], log.clone());
         let process = ServerProcess::new(ProcessConfig { stop_signal, ..config });
-        Self { label, log, process, started: Mutex::default(), mistake: Arc::default() }
+        Self { label, is_built_in: false, log, process, started: Mutex::default(), mistake: Arc::default() }
     }
 
     /// Starts the program. Without a handler its standard output goes to its log.

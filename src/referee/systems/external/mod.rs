@@ -98,7 +98,9 @@ impl ExternalSystem {
             let program = |role: &str, command: &str, log, stop_signal| {
                 Program::new(format!("the {role} of node {id}"), &fill(command, &values), log, stop_signal)
             };
-            let adapter = program("adapter", file.adapter.get_ref(), log.with_extension("adapter.log"), Signal::KILL);
+            let mut adapter =
+                program("adapter", file.adapter.get_ref(), log.with_extension("adapter.log"), Signal::KILL);
+            adapter.is_built_in = self.is_built_in;
             let server =
                 servers.contains(&id).then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
             let (adapter, abilities) = (Arc::new(adapter), file.abilities());
