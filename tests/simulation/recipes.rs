@@ -1,4 +1,4 @@
-//! Workers that share a semaphore, a pool of shards and a counter through the real Rust client,
+//! Workers that share a semaphore, a pool of shards and a value through the real Rust client,
 //! while workers and servers are killed, paused and partitioned (protocol H5, H6).
 
 use std::collections::BTreeMap;
@@ -31,8 +31,9 @@ enum InjectedBug {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Counter {
-    count: u64,
+struct UpdateLog {
+    /// The number of each update that was applied.
+    updates: Vec<usize>,
 }
 
 /// What the workers believe. A weak reference dies with the task that works under it.
@@ -43,8 +44,8 @@ struct Observed {
     permits_by_worker: [usize; WORKERS],
     shards: Vec<(usize, Weak<Shard>)>,
     newest_tokens: BTreeMap<usize, Token>,
-    acknowledged_increments: u64,
-    unknown_increments: u64,
+    /// Whether each update was applied. `None` means that its outcome is unknown.
+    outcomes: Vec<Option<bool>>,
 }
 
 type Shared = Arc<Mutex<Observed>>;
@@ -112,18 +113,22 @@ async fn own_shards(client: Client, worker: usize, observed: Shared) {
     Shards::new(&client, "pool", "worker", SHARDS).unwrap().ttl(TTL).run(handler, pending::<()>()).await.unwrap();
 }
 
-async fn increment(client: Client, observed: Shared) {
-    let counter = SharedConfig::<Counter>::new(&client, "counter").unwrap();
+async fn update_config(client: Client, observed: Shared) {
+    let config = SharedConfig::new(&client, "config").unwrap();
     loop {
-        // An update counts as unknown until it returns, because the worker may be killed.
-        lock(&observed).unknown_increments += 1;
-        let result = counter.update(|current| Counter { count: current.unwrap_or_default().count + 1 }).await;
-        let is_unknown = matches!(result, Err(RecipeError::Client(Error::Unknown(_))));
-        if !is_unknown || lock(&observed).bug == Some(InjectedBug::IgnoresUnknownOutcome) {
-            lock(&observed).unknown_increments -= 1;
+        let number = lock(&observed).outcomes.len();
+        lock(&observed).outcomes.push(None);
+        let append = |log: Option<UpdateLog>| {
+            let mut log = log.unwrap_or_default();
+            log.updates.push(number);
+            log
+        };
+        let ignores_unknown = lock(&observed).bug == Some(InjectedBug::IgnoresUnknownOutcome);
+        match config.update(append).await {
+            Err(RecipeError::Client(Error::Unknown(_))) if !ignores_unknown => {}
+            result => lock(&observed).outcomes[number] = Some(result.is_ok()),
         }
-        lock(&observed).acknowledged_increments += u64::from(result.is_ok());
-        sleep(Duration::from_millis(500)).await;
+        sleep(Duration::from_millis(200)).await;
     }
 }
 
@@ -167,7 +172,7 @@ async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>
             let client = client_of(&urls, &process);
             tokio::spawn(hold_permits(client.clone(), worker, limit, observed.clone(), random));
             tokio::spawn(own_shards(client.clone(), worker, observed.clone()));
-            tokio::spawn(increment(client, observed));
+            tokio::spawn(update_config(client, observed));
             pending()
         });
     };
@@ -194,13 +199,13 @@ async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>
     }
 
     workers.iter().for_each(Machine::kill);
-    let counter = SharedConfig::<Counter>::new(&client_of(&nodes.urls(), &test), "counter").unwrap();
-    let count = counter.get().await.unwrap().unwrap().count;
-    let Observed { acknowledged_increments: acknowledged, unknown_increments: unknown, .. } = *lock(&observed);
-    assert!(
-        (acknowledged..=acknowledged + unknown).contains(&count),
-        "the counter is {count} after {acknowledged} acknowledged and {unknown} unknown increments"
-    );
+    let config = SharedConfig::<UpdateLog>::new(&client_of(&nodes.urls(), &test), "config").unwrap();
+    let log = config.get().await.unwrap().unwrap();
+    for (number, outcome) in lock(&observed).outcomes.iter().enumerate() {
+        let times = log.updates.iter().filter(|applied| **applied == number).count();
+        let is_right = outcome.map_or(times <= 1, |is_applied| times == usize::from(is_applied));
+        assert!(is_right, "update {number} was applied {times} times, and its outcome was {outcome:?}");
+    }
 }
 
 fn run(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
@@ -208,7 +213,7 @@ fn run(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
 }
 
 #[test]
-fn seeds_share_permits_shards_and_a_counter() {
+fn seeds_share_permits_shards_and_a_configuration() {
     let began = Instant::now();
     let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
     let seeds = seeds().take(setting("QUORATE_SEEDS").unwrap_or(2) as usize);
@@ -224,7 +229,7 @@ fn injected_bugs_of_the_workers_are_detected() {
     for (bug, symptom) in [
         (InjectedBug::NeverChecksPermit, "hold a permit"),
         (InjectedBug::NeverChecksShard, "old fencing token"),
-        (InjectedBug::IgnoresUnknownOutcome, "the counter is"),
+        (InjectedBug::IgnoresUnknownOutcome, "was applied"),
     ] {
         let failure = (1..=30).find_map(|seed| run(seed, Some(bug)).err());
         assert!(failure.as_ref().is_some_and(|why| why.contains(symptom)), "{bug:?}: {failure:?}");

@@ -190,7 +190,8 @@ fn concurrent_updates_are_all_applied_and_reach_a_local_copy() {
 fn an_update_whose_response_is_lost_is_applied_once() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
-        let config = SharedConfig::new(&nodes.client_of(&[nodes.url(1)], Mode::Cp), "settings").unwrap();
+        let client = nodes.client_of(&[nodes.url(1)], Mode::Cp).with_timeout(SECOND);
+        let config = SharedConfig::new(&client, "settings").unwrap();
         let responses = (nodes.machine(1).ip(), test.machine().ip());
         let update = config.update(|_| {
             simulation.set_links([(responses, LinkState { delay_ms: 5_000, ..LinkState::default() })]);
