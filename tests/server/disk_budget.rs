@@ -97,20 +97,22 @@ pub fn assert_survives_a_full_disk(program: &Path) {
     if !enter_own_mounts() {
         return;
     }
-    let nodes = &mut NodesOnDisks::start(program, 1, DISK_MIB).0;
-    assert_eq!(call(nodes, 0, "PUT", "/v1/cp/names/before", OWNER).status, 201);
     // A node measures its disk once a second. Only a batch that comes before that reaches sled, and
-    // a batch this long does not fit into the journal twice.
-    let (table, mut rounds) = (TableShape { batches: usize::MAX, batch_len: 50, meta_len: 16_000 }, 0..);
+    // a batch this long does not fit into the journal twice. Each attempt needs a new node, because
+    // five such batches fill the table of this disk, after which every batch is rejected.
+    let table = TableShape { batches: 2, batch_len: 50, meta_len: 16_000 };
+    let mut attempt = None;
     until("a write waits for room", || {
+        let nodes = &attempt.insert(NodesOnDisks::start(program, 1, DISK_MIB)).0;
+        assert_eq!(call(nodes, 0, "PUT", "/v1/cp/names/before", OWNER).status, 201);
+        // The attempt begins just after a measurement, so that it has the whole second.
+        let free_bytes = || status(nodes, 0)["disk"]["free_bytes"].as_u64().unwrap();
+        fs::write(nodes.data(0).join("filler"), vec![7; 5 * MIB as usize]).unwrap();
+        until("the disk is measured", || free_bytes() <= (DISK_MIB - 5) * MIB);
         fill(nodes, 0);
-        let waits = rounds.by_ref().take(2).any(|round| table.write(nodes, round, 500).status == 504);
-        if !waits {
-            make_room(nodes, 0);
-            until("it has room again", || status(nodes, 0)["disk"]["full"] != true);
-        }
-        waits
+        (0..table.batches).any(|round| table.write(nodes, round, 500).status == 504)
     });
+    let nodes = &mut attempt.as_mut().unwrap().0;
     until("it says why", || nodes.log(0).contains("is full: cp has stopped on this node"));
     until("writes are rejected", || call(nodes, 0, "DELETE", "/v1/cp/names/none?timeout_ms=200", "").status == 507);
     assert_eq!(call(nodes, 0, "PUT", "/v1/ap/names/a", OWNER).status, 201);
