@@ -18,7 +18,7 @@ use quorate_client::{
 };
 use quorate_server::STDERR;
 use tokio::sync::Notify;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::Exit;
 use super::connect::{Connect, UsageError, explain, explain_wait};
@@ -30,6 +30,8 @@ use super::run_check::parse_time;
 const STOP_SHARE: u32 = 5;
 /// How often the guard gets the deadline within one ttl.
 const EXTENSIONS: u32 = 50;
+/// How long a waiter that has given up may take to clean up.
+const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 #[command(
@@ -163,6 +165,9 @@ async fn acquire(args: &LockArgs, client: &Client, signals: &mut SignalRelay) ->
             held = acquire_name(args, client, &owner, tries_once, on_wait) => held.map(Some),
         },
     };
+    if !matches!(result, Ok(Some(_))) {
+        finish_revocations().await;
+    }
     if let Some(signal) = fatal_signal {
         signal.take_default_action();
     }
@@ -176,6 +181,16 @@ async fn acquire(args: &LockArgs, client: &Client, signals: &mut SignalRelay) ->
         let why = describe_wait(&last_reason.unwrap_or(WaitReason::WatchDelayed));
         (format!("gave up waiting for {name}, {why}"), exit)
     })
+}
+
+/// Waits briefly for the client's background tasks. They revoke the lease of a cancelled request,
+/// which may have been granted, and the exit of this process would cancel them.
+async fn finish_revocations() {
+    let runtime = tokio::runtime::Handle::current().metrics();
+    let deadline = Instant::now() + REVOKE_TIMEOUT;
+    while runtime.num_alive_tasks() > 0 && Instant::now() < deadline {
+        sleep(REVOKE_TIMEOUT / 100).await;
+    }
 }
 
 /// Acquires a plain lock, which has no queue.
@@ -242,7 +257,7 @@ fn describe_wait(reason: &WaitReason) -> String {
             None => format!("which no server can grant now: {}", explain_wait(error)),
         },
         WaitReason::PlaceLost(why) => format!("again at the back of the queue, because {why}"),
-        _ => "because no server has responded yet; check `quorate cluster`".to_owned(),
+        _ => "because no server has responded yet; check --endpoints, or ask `quorate cluster` why".to_owned(),
     }
 }
 

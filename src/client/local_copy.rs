@@ -80,7 +80,7 @@ async fn follow(mut watch: Watch, sender: &watch::Sender<CopyState>) -> Error {
             Some(Ok(WatchUpdate::Synced)) => has_changed |= sender.borrow().is_none(),
             Some(Ok(WatchUpdate::Change(_))) => has_changed = true,
             Some(Ok(WatchUpdate::Interrupted(cause))) => {
-                tracing::warn!(%cause, "a local copy may be stale until a server responds");
+                tracing::info!(%cause, "a local copy may be stale until a server responds");
             }
             Some(Ok(_)) => {}
             Some(Err(WatchError::Rejected(causes))) => return Error::Unanswered(causes),

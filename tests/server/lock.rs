@@ -228,3 +228,17 @@ fn a_wait_timeout_tells_a_taken_name_from_an_outage() {
         assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
     }
 }
+
+#[test]
+fn a_waiter_that_gives_up_during_a_request_leaves_nothing_behind() {
+    let nodes = Nodes::start(1, &["--enable-faults"]);
+    let port = nodes.http_port(0);
+    // Some of the timeouts expire while the registration waits for the disk.
+    http(port, "PUT", "/v1/faults", r#"{"disk":{"sync_delay_ms":40}}"#).unwrap();
+    for wait in ["50ms", "70ms", "90ms"] {
+        lock(&[port], &[wait, "--ttl", "5m", "--wait-timeout", wait], "true").output().unwrap();
+    }
+    http(port, "PUT", "/v1/cp/names/last", r#"{"owner":"o"}"#).unwrap();
+    let names = || http(port, "GET", "/v1/cp/names", "").unwrap().json()["names"].as_array().unwrap().len();
+    until("only the last name is left", || names() == 1);
+}

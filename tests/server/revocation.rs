@@ -4,7 +4,9 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
+use std::time::Duration;
 
+use quorate_client::{Client, PermitLoss, Semaphore};
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
 use test_support::{temporary, until};
@@ -147,4 +149,17 @@ async fn an_inbox_that_may_not_have_a_message_is_not_counted_as_a_receiver() {
     node.call(&boss, "PUT", "/v1/ap/names/n", r#"{"owner":"o"}"#).await;
     let sent = node.call(&boss, "POST", "/v1/ap/names/n/messages", r#"{"message":1}"#).await;
     assert_eq!(sent.json(), json!({ "receivers": 1 }));
+}
+
+#[tokio::test]
+async fn a_permit_is_lost_when_its_holder_can_no_longer_watch_for_a_plain_lock() {
+    let worker = credential("worker", &[], true);
+    let other = credential("other", &[], true);
+    let node = Guarded::start(&[&worker.line, &other.line]);
+    let client = Client::builder().endpoints([node.addr.to_string()]).credential(&worker.bearer["Bearer ".len()..]);
+    let semaphore = Semaphore::new(&client.build().unwrap(), "job", "worker", 2).unwrap();
+    let permit = semaphore.ttl(Duration::from_secs(30)).acquire().await.unwrap();
+
+    node.rewrite(&[&other.line]);
+    assert!(matches!(permit.lost().await, PermitLoss::WatchRejected(_)));
 }

@@ -15,9 +15,9 @@ pub(super) struct SharedSetting {
 
 /// A member's position in the order of fencing tokens, which is the order of joining.
 pub(super) struct Rank {
-    /// The number of earlier members.
+    /// The number of earlier members, except those that are leaving a pool.
     pub ahead: usize,
-    /// The number of members that have the same setting, including this one.
+    /// The number of members that have the same setting and are not leaving, and this one.
     pub members: usize,
     /// An earlier member has another setting. It normally fails and leaves, but its setting applies
     /// if it becomes the oldest first. So this member may not acquire anything meanwhile.
@@ -29,6 +29,10 @@ impl SharedSetting {
         json!({ self.key: self.value }).to_string()
     }
 
+    pub fn leaving_meta(&self) -> String {
+        json!({ self.key: self.value, "leaving": true }).to_string()
+    }
+
     /// Returns the rank of the caller's own member, if the entries include it.
     ///
     /// # Errors
@@ -36,9 +40,11 @@ impl SharedSetting {
     pub fn rank(&self, entries: &[Entry], is_own: impl Fn(&Entry) -> bool) -> Result<Option<Rank>, RecipeError> {
         let mut members = Vec::from_iter(entries.iter().filter(|entry| matches!(entry.holder, Holder::Member(..))));
         members.sort_by_key(|member| member.token);
-        let Some(ahead) = members.iter().position(|member| is_own(member)) else { return Ok(None) };
+        let Some(position) = members.iter().position(|member| is_own(member)) else { return Ok(None) };
 
-        let agrees = |member: &Entry| member.meta.decode().is_ok_and(|meta: Value| meta[self.key] == self.value);
+        let meta = |member: &Entry| member.meta.decode::<Value>().unwrap_or_default();
+        let agrees = |member: &Entry| meta(member)[self.key] == self.value;
+        let stays = |member: &Entry| meta(member)["leaving"] != true;
         let oldest = members[0];
         if !agrees(oldest) {
             return Err(RecipeError::Mismatch {
@@ -49,10 +55,9 @@ impl SharedSetting {
                 member: oldest.holder_text().to_owned(),
             });
         }
-        Ok(Some(Rank {
-            ahead,
-            members: members.iter().filter(|member| agrees(member)).count(),
-            is_disputed: !members[..ahead].iter().all(|member| agrees(member)),
-        }))
+        let earlier = &members[..position];
+        let ahead = earlier.iter().filter(|member| stays(member)).count();
+        let behind = members[position + 1..].iter().filter(|member| agrees(member) && stays(member)).count();
+        Ok(Some(Rank { ahead, members: ahead + 1 + behind, is_disputed: !earlier.iter().all(|member| agrees(member)) }))
     }
 }

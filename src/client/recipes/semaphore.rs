@@ -22,11 +22,15 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How long a waiter that gives up waits for the registry to confirm that it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many more waiters than permits one value puts into the shared queue. Each of them watches
+/// all the others, so hundreds of them would overload their process.
+const EXTRA_WAITERS_MAX: usize = 16;
 
 /// A semaphore that serves its waiters in order. With a limit of 1 it is a fair lock.
 ///
-/// Many tasks can share one value, and each of them gets a permit of its own. A waiter that is
-/// cancelled leaves the queue.
+/// Tasks should share one value or its clones, and each of them gets a permit of its own. Up to
+/// `limit + 16` of them wait in the registry's queue, and the others wait for a place in it, in
+/// order. A waiter that is cancelled leaves the queue.
 #[derive(Clone, Debug)]
 #[must_use = "a semaphore does nothing before `acquire`"]
 pub struct Semaphore {
@@ -35,6 +39,7 @@ pub struct Semaphore {
     owner: Owner,
     limit: SharedSetting,
     ttl: Duration,
+    local_queue: Arc<tokio::sync::Semaphore>,
 }
 
 /// Why a waiter does not have its permit yet.
@@ -43,6 +48,8 @@ pub struct Semaphore {
 pub enum WaitReason {
     /// So many holders and waiters have come earlier.
     Queued { ahead: usize },
+    /// Other tasks of this process fill its places in the queue.
+    QueuedLocally,
     /// No server can apply a request, or a plain lock has the name.
     Failed(Error),
     /// No server has shown the waiter its position within the client's timeout.
@@ -51,7 +58,8 @@ pub enum WaitReason {
     PlaceLost(HeldEntryLoss),
 }
 
-/// The right to work. Dropping a permit releases it in the background.
+/// The right to work. Dropping a permit releases it in the background, which the exit of the
+/// process cancels. Call [`Permit::release`] before that.
 #[derive(Debug)]
 #[must_use = "dropping a permit releases it"]
 pub struct Permit {
@@ -69,6 +77,9 @@ pub enum PermitLoss {
     Entry(HeldEntryLoss),
     #[error("{owner} has taken the semaphore's name as a plain lock; give one of the two another name")]
     PlainLock { owner: String },
+    /// The holder would no longer notice a plain lock.
+    #[error("a server has rejected the watch of the semaphore: {0}")]
+    WatchRejected(Error),
 }
 
 impl Semaphore {
@@ -88,8 +99,10 @@ impl Semaphore {
         }
         let name: Name = name.try_into().map_err(Into::<Error>::into)?;
         let owner = owner.try_into().map_err(Into::<Error>::into)?;
+        let places = limit.saturating_add(EXTRA_WAITERS_MAX).min(tokio::sync::Semaphore::MAX_PERMITS);
+        let local_queue = Arc::new(tokio::sync::Semaphore::new(places));
         let limit = SharedSetting { group: format!("{name}/waiters").parse()?, key: "limit", value: limit };
-        Ok(Self { client: client.clone(), name, owner, limit, ttl: Duration::from_secs(10) })
+        Ok(Self { client: client.clone(), name, owner, limit, ttl: Duration::from_secs(10), local_queue })
     }
 
     /// Sets how long a permit stays taken if its holder fails. The default is 10 s.
@@ -133,6 +146,16 @@ impl Semaphore {
         mut on_wait: impl FnMut(WaitReason),
     ) -> Result<Option<Permit>, RecipeError> {
         let mut give_up = pin!(give_up);
+        let _local_place = match self.local_queue.try_acquire() {
+            Ok(place) => place,
+            Err(_) => {
+                on_wait(WaitReason::QueuedLocally);
+                tokio::select! {
+                    place = self.local_queue.acquire() => place.expect("it is never closed"),
+                    () = &mut give_up => return Ok(None),
+                }
+            }
+        };
         loop {
             let place = tokio::select! {
                 place = self.enqueue(&mut on_wait) => place?,
@@ -225,12 +248,14 @@ fn owner_of_name(entries: &[Entry]) -> Option<String> {
 
 /// Sets the conflict when somebody registers the name, because a plain lock ignores the queue.
 async fn detect_plain_lock(mut copy: LocalCopy, conflict: Arc<SetOnce<PermitLoss>>) {
-    while let Ok(entries) = copy.changed().await {
-        if let Some(owner) = owner_of_name(&entries) {
-            let _ = conflict.set(PermitLoss::PlainLock { owner });
-            return;
+    let loss = loop {
+        match copy.changed().await.map(|entries| owner_of_name(&entries)) {
+            Ok(None) => {}
+            Ok(Some(owner)) => break PermitLoss::PlainLock { owner },
+            Err(error) => break PermitLoss::WatchRejected(error),
         }
-    }
+    };
+    let _ = conflict.set(loss);
 }
 
 /// Wraps the name of an election, for code that works under either kind of lock.

@@ -138,9 +138,12 @@ impl Shards {
         };
         let result = work.await;
 
-        // The worker leaves immediately, so that the others take each shard as soon as it is free.
+        // A leaving worker has no share, so the others take each shard as soon as it is free. It
+        // stays a member meanwhile, so that no pool with another number of shards can start.
         claims.iter().for_each(Claim::stop);
-        let _ = tokio::join!(membership.leave(), running.count());
+        membership.set_meta(self.count.leaving_meta())?;
+        running.count().await;
+        let _ = membership.leave().await;
         result
     }
 
@@ -167,11 +170,11 @@ impl Shards {
         active.iter().skip(share).for_each(|claim| claim.stop());
 
         let owned = entries.iter().filter_map(|entry| match &entry.holder {
-            Holder::Owner(name, _) => name.as_str().strip_prefix(&self.prefix)?.parse().ok(),
+            Holder::Owner(name, _) => name.as_str().strip_prefix(&self.prefix).map(str::to_owned),
             Holder::Member(..) => None,
         });
-        let taken = BTreeSet::from_iter(owned.chain(claims.iter().map(|claim| claim.index)));
-        let mut free = Vec::from_iter((0..count).filter(|index| !taken.contains(index)));
+        let taken = BTreeSet::from_iter(owned.chain(claims.iter().map(|claim| claim.index.to_string())));
+        let mut free = Vec::from_iter((0..count).filter(|index| !taken.contains(&index.to_string())));
         // In a fixed order, all workers would compete for the same shards.
         free.sort_by_cached_key(|_| random(&self.client));
         free.truncate(share.saturating_sub(active.len()));

@@ -168,6 +168,35 @@ fn few_shards_move_and_only_after_their_handlers_have_stopped() {
 }
 
 #[test]
+fn a_worker_that_is_slow_to_stop_frees_its_other_shards_and_keeps_another_count_out() {
+    with_client(async |client| {
+        let slow = Shards::new(&client, "pool", "slow", 12).unwrap();
+        let handler = async |shard: Shard| if shard.index() == 0 { pending().await } else { shard.stopping().await };
+        tokio::spawn(async move { slow.run(handler, sleep(SECOND)).await });
+        sleep(2 * SECOND).await;
+
+        let other_count = Shards::new(&client, "pool", "other", 16).unwrap();
+        assert!(matches!(other_count.run(async |_| {}, sleep(SECOND)).await, Err(RecipeError::Mismatch { .. })));
+        let pool = Pool::default();
+        let _worker = pool.add_worker(&client, 0);
+        assert_eq!(pool.state_after(SECOND).await, ([11, 0, 0, 0, 0], 11));
+    });
+}
+
+#[test]
+fn only_a_few_of_the_waiters_of_one_process_are_in_the_shared_queue() {
+    with_client(async |client| {
+        let semaphore = semaphore(&client, 2);
+        let work = async |_| {
+            let permit = semaphore.acquire().await.unwrap();
+            assert!(client.all_members("slots/waiters").await.unwrap().len() <= 2 + 18);
+            permit.release().await.unwrap();
+        };
+        join_all((0..50).map(work)).await;
+    });
+}
+
+#[test]
 fn concurrent_updates_are_all_applied_and_reach_a_local_copy() {
     with_client(async |client| {
         let config = SharedConfig::<Value>::new(&client, "settings").unwrap();
