@@ -51,6 +51,8 @@ class Bindings:
     def __init__(self) -> None:
         self.by_path: dict[str, Binding] = {}
         self.digest = 0
+        #: The grants that the lease has given up but could not end yet, by path.
+        self.strays: dict[str, Entry] = {}
         self._losses: dict[Token, LeaseLost] = {}
 
     def find(self, path: str, token: Token) -> Binding | None:

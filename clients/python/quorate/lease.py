@@ -515,12 +515,12 @@ class Lease:
         return self._client.endpoints.find_better(reply.standing, timeout, wait_max)
 
     def _after_renewal(self) -> None:
-        """Plans the next keep-alive, and has absent entries bound again."""
+        """Plans the next keep-alive, and has absent entries bound again and strays ended."""
         self._keep_alive_in(self._validity.sent + self._period() - now())
         with self._changed:
             lease, absent = self.id, self._bound.absent()
         binder = self._binders.get(lease)
-        if absent and not (binder and binder.is_alive()):
+        if (absent or self._bound.strays) and not (binder and binder.is_alive()):
             # A thread does it, so that many entries delay no keep-alive. If none can be started,
             # the next keep-alive tries again.
             with contextlib.suppress(RuntimeError):
@@ -596,6 +596,7 @@ class Lease:
                     self._keep_alive_in(self._retry_pause())
             if at == last_name:
                 self._extend()
+        self._end_strays()
 
     def _withdraw(self, names: list[Binding], rival: Entry) -> None:
         """Ends the former grants of names that this lease is about to give up. They may be alive
@@ -605,14 +606,36 @@ class Lease:
         for binding in names:
             if time.monotonic() >= deadline:
                 return
-            path, entry = binding.path, binding.entry
-            with contextlib.suppress(Error):
-                current: Entry | None = rival
-                if rival.name != entry.name:
-                    current = self._client.get(path, deadline - time.monotonic())
-                # A token ends all grants of its owner, those of a twin too.
-                if not current or current.owner != entry.owner or self._is_own(current):
-                    self._client.end(path, entry.token, deadline - time.monotonic())
+            try:
+                current = rival if rival.name == binding.entry.name else None
+                self._end_grant(binding.entry, current, deadline)
+            except Error:
+                with self._changed:
+                    self._bound.strays[binding.path] = binding.entry
+
+    def _end_grant(self, entry: Entry, current: Entry | None, deadline: float) -> None:
+        """Ends an abandoned grant. `current` is the entry that the registry shows, if known."""
+        path = entry_path(entry)
+        current = current or self._client.get(path, deadline - time.monotonic())
+        # A token ends all grants of its owner: those of a twin, and those that were made since.
+        is_twin = current and current.owner == entry.owner and not self._is_own(current)
+        binding = self._bound.by_path.get(path)
+        is_bound_again = binding and binding.entry is not entry
+        if not is_twin and not is_bound_again:
+            self._client.end(path, entry.token, deadline - time.monotonic())
+
+    def _end_strays(self) -> None:
+        """Retries failed withdrawals, because the lease would keep those grants alive forever."""
+        for path, entry in self._bound.strays.copy().items():
+            try:
+                self._end_grant(entry, None, math.inf)
+            except Error as error:
+                log(logging.INFO, f"{unquote(path)} could not be withdrawn: {error}")
+                if error.retryable or not isinstance(error, Refused):
+                    return self._keep_alive_in(self._retry_pause())
+            with self._changed:
+                if self._bound.strays.get(path) is entry:
+                    del self._bound.strays[path]
 
     def _bind_again(self, binding: Binding, lease: str) -> None:
         """Binds an entry again, unless a twin has joined later: twins would fight if each took the
@@ -640,7 +663,11 @@ class Lease:
             if binding.path in self._bound.by_path:
                 return
         # It was released meanwhile.
-        self._end(binding.path, entry)
+        try:
+            self._end(binding.path, entry)
+        except Error:
+            with self._changed:
+                self._bound.strays[binding.path] = entry
 
 
 def _read_created(body: Mapping[str, Any]) -> tuple[str, float]:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import unittest
+from unittest import mock
 
 import quorate
 from quorate.bindings import digest
@@ -228,6 +229,39 @@ class ReplacedLeaseTest(ClusterTest):
         with self.assertRaisesRegex(quorate.LeaseLost, "taken by 'b'"):
             asyncio.run(main())
         self.assertEqual([entry.owner for entry in self.held()], ["b"])
+
+    def lose_name_without_withdrawal(self):
+        """Returns a lease that believes a name lost, although the server still has its grant, as
+        after a network partition. Every withdrawal fails until the returned patch is stopped."""
+        lease = self.closing(self.own.lease(TTL))
+        entry = lease.register(self.name, "a")
+        self.closing(self.other.lease()).register(f"other/{self.name}", "b")
+
+        def conflict(*_):
+            self.other.register(f"other/{self.name}", "a")
+
+        unreachable = quorate.Client("127.0.0.1:1", mode="ap", timeout=0.01)
+        outage = mock.patch.object(self.own, "end", unreachable.end)
+        outage.start()
+        with mock.patch.object(lease, "_put", conflict):
+            [binding] = lease._bound.by_path.values()
+            lease._recover(binding, entry.token, has_ended=False)
+            self.assertIn("taken by 'b'", str(lease.wait_lost(SOON, entry=entry)))
+        self.keep_alives(lease, 1)
+        return lease, outage
+
+    def test_a_failed_withdrawal_is_retried(self):
+        lease, outage = self.lose_name_without_withdrawal()
+        self.assertEqual([entry.lease for entry in self.held()], [lease.id])
+        outage.stop()
+        self.until("the grant has ended", lambda: not self.held())
+
+    def test_a_retried_withdrawal_spares_a_name_that_was_registered_again(self):
+        lease, outage = self.lose_name_without_withdrawal()
+        entry = lease.register(self.name, "a")
+        outage.stop()
+        self.until("the retries have ended", lambda: not lease._bound.strays)
+        self.assertEqual(self.held(), [entry])
 
 
 class UnconfirmedTest(WaitingTest):
