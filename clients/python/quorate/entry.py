@@ -93,6 +93,12 @@ def copy_meta(meta: Meta | None) -> Meta:
     return copy
 
 
+def check_recipe_name(name: str) -> None:
+    """Rejects the invalid names that a server would accept once a recipe has added its suffix."""
+    if name in ("", ".", ".."):
+        raise ValueError(f"{name!r} is not a valid name: choose one that is not empty, '.' or '..'")
+
+
 def entry_path(entry: Entry) -> str:
     return name_path(entry.name) if entry.name else member_path(entry.group, entry.member)
 

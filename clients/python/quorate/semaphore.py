@@ -10,10 +10,11 @@ import threading
 import time
 from typing import TYPE_CHECKING, Callable
 
+from .admission import Slot
 from .aio import Stop
 from .background import log
 from .block import LeaseBlock
-from .entry import Entry
+from .entry import Entry, check_recipe_name
 from .errors import Error, Incompatible, LeaseLost
 from .lease import Lease
 from .view import View
@@ -27,6 +28,9 @@ RETRY_PERIOD = 0.25
 SILENT_MAX = 1.0
 #: The longest that a failed acquisition waits until it has left the queue, in seconds.
 LEAVE_TIMEOUT = 1.0
+#: A client has at most `limit` plus this many waiters in the shared queue. Each of them watches
+#: the whole queue, so their cost is quadratic.
+EXTRA_WAITERS = 16
 
 
 class Permit(Lease):
@@ -44,6 +48,7 @@ class Semaphore:
             raise ValueError("a semaphore is not safe in 'ap': use a client with mode='cp'")
         if not isinstance(limit, int) or limit < 1:
             raise ValueError(f"limit must be an integer of at least 1, not {limit!r}")
+        check_recipe_name(name)
         self.name = name
         self.limit = limit
         self.owner = owner
@@ -89,6 +94,26 @@ class _Waiter:
         self._logged = ""
 
     def acquire(self) -> Permit:
+        slot = Slot((self._client, self._semaphore.name), self._semaphore.limit + EXTRA_WAITERS)
+        try:
+            slot.enter()
+            self._wait_for_slot(self._stop.closes(slot))
+            return self._queue_with_retries()
+        finally:
+            slot.leave()
+
+    def _wait_for_slot(self, slot: Slot) -> None:
+        """Waits without logging, because the waiters that have a slot log the reason."""
+        # Thousands of polling threads would starve the others. Only the main thread has to poll,
+        # or it would miss a signal that was delivered to another thread.
+        is_main = threading.current_thread() is threading.main_thread()
+        period = RETRY_PERIOD if is_main else threading.TIMEOUT_MAX
+        while not slot.wait(0):
+            self._check_deadline("earlier waiters of this client are still in the queue")
+            slot.wait(min(period, self._time_left()))
+        self._check_deadline("the waiter has not joined the queue yet", has_tried=False)
+
+    def _queue_with_retries(self) -> Permit:
         while True:
             try:
                 return self._queue()
@@ -96,9 +121,9 @@ class _Waiter:
                 if not self._client.is_transient(error):
                     raise
                 if not self._is_one_attempt:
-                    self._log(f"queues again: {error}")
                     self._stop.wait(min(RETRY_PERIOD * random.uniform(0.5, 1), self._time_left()))
                 self._check_deadline(str(error))
+                self._log(f"queues again: {error}")
 
     def _queue(self) -> Permit:
         """Joins the back of the queue with a new lease, and waits for its turn."""

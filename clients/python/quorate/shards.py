@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Callable
 
 from .background import log
 from .election import Leader
-from .entry import Entry
+from .entry import Entry, check_recipe_name
 from .errors import Error, Incompatible, LeaseLost
+from .group import Membership
 
 if TYPE_CHECKING:
     from .client import Client
@@ -95,6 +96,7 @@ class Shards:
             raise ValueError("shards are not safe in 'ap': use a client with mode='cp'")
         if not isinstance(count, int) or count < 1:
             raise ValueError(f"count must be an integer of at least 1, not {count!r}")
+        check_recipe_name(pool)
         self.pool = pool
         self.count = count
         self.worker = worker
@@ -185,7 +187,8 @@ class Shards:
     def _work(self) -> None:
         group = self._client.group(f"{self.pool}/workers")
         view = self._client.view(groups=[group.name], name_prefixes=[self._prefix])
-        with group.join(self._member, meta={"shards": self.count}, ttl=self._ttl), view:
+        meta = {"shards": self.count}
+        with group.join(self._member, meta=meta, ttl=self._ttl) as membership, view:
             try:
                 entries: list[Entry] = []
                 while self._is_running():
@@ -194,11 +197,21 @@ class Shards:
                     newest = view.next(POLL_PERIOD)
                     entries = entries if newest is None else newest
             finally:
-                for claim in self._claims.values():
-                    claim.stop()
-                while self._claims:
-                    next(iter(self._claims.values())).thread.join(POLL_PERIOD)
-                    self._reap()
+                self._drain(membership)
+
+    def _drain(self, membership: Membership) -> None:
+        """Stops all handlers. The worker gives its share up immediately, but it stays a member, so
+        that no pool with another count can start while a handler still runs."""
+        for claim in self._claims.values():
+            claim.stop()
+        if self._claims:
+            try:
+                membership.set_meta({"shards": self.count, "leaving": True})
+            except Error as error:
+                self._log(f"keeps its share until its handlers have stopped: {error}")
+        while self._claims:
+            next(iter(self._claims.values())).thread.join(POLL_PERIOD)
+            self._reap()
 
     def _reap(self) -> None:
         for index, claim in list(self._claims.items()):
@@ -213,17 +226,19 @@ class Shards:
         """Returns this worker's fair share, or None if the worker must keep what it has."""
         members = [entry for entry in entries if entry.group]
         members.sort(key=lambda entry: int(entry.token))
-        peers = [entry.member for entry in members if entry.meta.get("shards") == self.count]
+        agreeing = [entry for entry in members if entry.meta.get("shards") == self.count]
+        peers = [entry.member for entry in agreeing if entry.meta.get("leaving") is not True]
         if self._member not in peers:
             return None
         oldest, theirs = members[0].member, members[0].meta.get("shards")
         if theirs != self.count:
             title = f"{oldest!r} uses {self.pool!r} with {theirs} shards, not {self.count}."
             raise Incompatible("count_differs", title, "Use the same count in every worker.")
-        rank = peers.index(self._member)
-        if members[rank].member != self._member:
+        position = [entry.member for entry in members].index(self._member)
+        if any(entry.meta.get("shards") != self.count for entry in members[:position]):
             self._log("waits for an earlier worker with another count to leave")
             return None
+        rank = peers.index(self._member)
         share, remainder = divmod(self.count, len(peers))
         return share + 1 if rank < remainder else share
 

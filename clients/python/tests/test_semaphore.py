@@ -1,8 +1,10 @@
 """A semaphore grants at most its limit, in the order of arrival."""
 
 import asyncio
+from unittest import mock
 
 import quorate
+from quorate import admission
 
 from .servers import SOON, TTL, ClusterTest, in_thread
 
@@ -36,6 +38,51 @@ class SemaphoreTest(ClusterTest):
             self.assertFalse(any(waiter.done() for waiter in waiters))
             permit.close()
             permit = self.closing(waiters.pop(0).result(SOON))
+
+    @mock.patch("quorate.semaphore.EXTRA_WAITERS", 0)
+    def test_surplus_waiters_wait_locally_in_order_and_leave_nothing_behind(self):
+        client, served = self.client(), []
+
+        async def wait(index, timeout=SOON):
+            async with client.semaphore(self.name, 1).permit(timeout):
+                served.append(index)
+
+        async def until_waiting(count):
+            def is_so():
+                return sum(map(len, admission._queues.copy().values())) == count
+
+            await asyncio.to_thread(self.until, f"{count} wait", is_so)
+
+        async def main():
+            async with client.semaphore(self.name, 1).permit():
+                tasks = []
+                for index in range(5):
+                    tasks.append(asyncio.ensure_future(wait(index)))
+                    await until_waiting(index + 1)
+                for timeout in [0, 0.05]:
+                    with self.assertRaisesRegex(TimeoutError, "waiters of this client"):
+                        await wait(None, timeout)
+                self.until("only one waiter has joined", lambda: len(self.queue()) == 2)
+                tasks.pop(2).cancel()
+                tasks.pop(0).cancel()
+                await until_waiting(3)
+            await asyncio.gather(*tasks)
+
+        asyncio.run(main())
+        self.assertEqual((served, admission._queues), ([1, 3, 4], {}))
+
+    def test_a_waiter_that_times_out_does_not_log_that_it_queues_again(self):
+        proxy = self.proxies()[0]
+        proxy.freeze()
+        semaphore = self.client(urls=[proxy.url]).semaphore(self.name, 1)
+        with mock.patch("quorate.semaphore.log") as log:
+            self.assertRaises(TimeoutError, semaphore.acquire, 0.1)
+        log.assert_not_called()
+
+    def test_recipes_reject_invalid_names(self):
+        for recipe in [self.client().semaphore, self.client().shards]:
+            for name in ["", ".", ".."]:
+                self.assertRaisesRegex(ValueError, "not a valid name", recipe, name, 1)
 
     def test_another_limit_fails_only_the_misconfigured_process(self):
         self.assertRaises(ValueError, self.client("ap").semaphore, self.name, 2)

@@ -63,6 +63,19 @@ class ShardsTest(ClusterTest):
         finish.set()
         self.wait_for("aabb")
 
+    def test_a_stopping_worker_gives_up_its_share_but_still_decides_the_count(self):
+        finish = threading.Event()
+        pool = self.start("a", 4, lambda shard: shard.sleep() if shard.index else finish.wait())
+        self.addCleanup(finish.set)
+        self.wait_for("aaaa")
+        pool.stop()
+        self.start("b", 4)
+        self.wait_for("abbb")
+        with self.assertRaisesRegex(quorate.Incompatible, "'a/.* 4 shards, not 3"):
+            self.client().shards(self.name, 3).run(self.started.append)
+        finish.set()
+        self.wait_for("bbbb")
+
     def test_a_loss_or_a_crash_restarts_only_that_handler(self):
         first = threading.Lock()
 

@@ -1,0 +1,49 @@
+"""Local FIFO queues that limit how many threads of this process do the same thing at a time."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Hashable
+
+#: The slots that have entered and not left, oldest first. Empty queues are removed.
+_queues: dict[Hashable, list[Slot]] = {}
+#: One lock for each process id, because a lock may be inherited in the locked state by a fork.
+_locks: dict[int, threading.Lock] = {}
+
+
+class Slot:
+    """A place in the queue for `key`, whose first `capacity` slots are admitted."""
+
+    def __init__(self, key: Hashable, capacity: int) -> None:
+        # A forked process must not wait for the threads of its parent.
+        self._key = (os.getpid(), key, capacity)
+        self._lock = _locks.setdefault(os.getpid(), threading.Lock())
+        self._capacity = capacity
+        self._woken = threading.Event()
+
+    def enter(self) -> None:
+        with self._lock:
+            queue = _queues.setdefault(self._key, [])
+            queue.append(self)
+            if len(queue) <= self._capacity:
+                self._woken.set()
+
+    def wait(self, timeout: float) -> bool:
+        """Returns true once the slot is admitted or closed, or false after `timeout` seconds."""
+        return self._woken.wait(timeout)
+
+    def close(self) -> None:
+        """Interrupts `wait`. The waiting thread still has to call `leave`."""
+        self._woken.set()
+
+    def leave(self) -> None:
+        """Gives the place up. This is also safe if a signal has interrupted `enter`."""
+        with self._lock:
+            queue = _queues.get(self._key, [])
+            if self in queue:
+                queue.remove(self)
+            if len(queue) >= self._capacity:
+                queue[self._capacity - 1]._woken.set()
+            if not queue:
+                _queues.pop(self._key, None)
