@@ -14,18 +14,32 @@ defmodule Quorate.HTTP do
          result = read(stream, deadline, []),
          close(stream),
          {:ok, text} <- result do
-      with <<"HTTP/1.", _, " ", status::binary-size(3), rest::binary>> <- text,
-           {status, ""} <- Integer.parse(status),
-           [headers, body] <- String.split(rest, "\r\n\r\n", parts: 2) do
-        {:ok, status, headers |> String.downcase(:ascii) |> String.split("\r\n"), body}
-      else
-        _ -> {:error, "the answer is not HTTP"}
-      end
+      parse(text)
     else
       {failure, :timeout} -> {failure, "no answer within #{timeout} ms"}
       {failure, reason} -> {failure, "no connection: #{inspect(reason)}"}
     end
   end
+
+  defp parse(text) do
+    with <<"HTTP/1.", _, " ", status::binary-size(3), rest::binary>> <- text,
+         {status, ""} <- Integer.parse(status),
+         [headers, body] <- String.split(rest, "\r\n\r\n", parts: 2),
+         headers = headers |> String.downcase(:ascii) |> String.split("\r\n"),
+         false <- Enum.any?(headers, &truncated?(&1, body)) do
+      {:ok, status, headers, body}
+    else
+      _ ->
+        if String.starts_with?(text, "HTTP/1.") or String.starts_with?("HTTP/1.", text),
+          do: {:error, "the server closed the connection before its response was complete"},
+          else: {:error, "the response is not HTTP; check the endpoint's scheme and port"}
+    end
+  end
+
+  defp truncated?("content-length: " <> length, body),
+    do: match?({size, _} when size > byte_size(body), Integer.parse(length))
+
+  defp truncated?(_header, _body), do: false
 
   defp read({module, socket} = stream, deadline, texts) do
     case module.recv(socket, 0, max(deadline - System.monotonic_time(:millisecond), 0)) do
