@@ -425,6 +425,24 @@ defmodule Quorate do
     :ok
   end
 
+  @doc """
+  Asks for one of `count` local slots of a name, to limit how many processes of this client work on
+  that name at a time. Slots are granted in order, and the servers know nothing of them.
+
+  Returns `{:ok, slot}` if a slot is free. Otherwise returns `{:wait, slot}`, and the caller gets
+  the message `{:quorate, :slot, slot}` at its turn. A client that restarts forgets all slots, so
+  monitor the client while you wait.
+  """
+  @spec request_slot(key, pos_integer) :: {:ok | :wait, slot :: term}
+  def request_slot(key, count) when is_integer(count) and count >= 1 do
+    {config, _, text} = split(key)
+    Keeper.request_slot(config.name, text, count)
+  end
+
+  @doc "Releases a slot, or stops waiting for it. This also happens when its process ends."
+  @spec release_slot(slot :: term) :: :ok
+  defdelegate release_slot(slot), to: Keeper
+
   defp claim(config, entry) do
     with {:ok, entry} <- Limiter.run(config, fn -> Entry.claim(config, entry) end),
          do: Keeper.keep(config.name, entry)

@@ -102,4 +102,49 @@ defmodule SemaphoreTest do
     assert Semaphore.run({other, name}, 2, fn _ -> Process.alive?(work) end) == {:ok, false}
     assert {:error, {:lost, _}} = Task.await(holder)
   end
+
+  test "only limit + 16 waiters of a client are in the shared queue", %{name: name} do
+    {client, _} = key = {client(:cp), name}
+    holder = enqueue(key, 1, :first)
+    assert_receive {:holds, :first, work, _}, 30_000
+    tasks = for _ <- 1..20, do: Task.async(fn -> Semaphore.run(key, 1, & &1.token) end)
+    local = fn -> :gb_trees.size(:sys.get_state(client).slots[name].waiting) end
+    until(fn -> length(waiters(key)) == 1 + 17 and local.() == 3 end)
+
+    doomed = Task.async(fn -> Semaphore.run(key, 1, & &1) end)
+    until(fn -> local.() == 4 end)
+    Task.shutdown(doomed, :brutal_kill)
+
+    for timeout <- [0, 20],
+        do: assert(Semaphore.run(key, 1, & &1, timeout: timeout) == {:error, :timeout})
+
+    until(fn -> local.() == 3 end)
+    assert length(waiters(key)) == 1 + 17
+    send(work, :finish)
+    for result <- Task.await_many([holder | tasks], 30_000), do: assert({:ok, _} = result)
+    assert :sys.get_state(client).slots == %{}
+  end
+
+  test "local slots are granted in order", %{name: name} do
+    key = {client(:cp), name}
+    assert {:ok, first} = Quorate.request_slot(key, 1)
+    [wait: second, wait: third, wait: fourth] = for _ <- 1..3, do: Quorate.request_slot(key, 1)
+    Quorate.release_slot(second)
+
+    for {slot, next} <- [{first, third}, {third, fourth}] do
+      Quorate.release_slot(slot)
+      assert_receive {:quorate, :slot, granted}, 30_000
+      assert granted == next
+    end
+  end
+
+  test "an invalid name is rejected" do
+    client = client(:cp)
+
+    for name <- ["", ".", ".."] do
+      assert_raise ArgumentError, ~r/valid string/, fn ->
+        Semaphore.run({client, name}, 2, & &1)
+      end
+    end
+  end
 end

@@ -14,6 +14,16 @@ defmodule ShardsTest do
     id
   end
 
+  defp child(shutdown, options) do
+    options = [test: self()] ++ options
+    &Supervisor.child_spec({Reporter, [shard: &1, token: &2] ++ options}, shutdown: shutdown)
+  end
+
+  defp await_terminating(index) do
+    assert_receive {:terminating, pid, ^index, :shutdown}, 30_000
+    pid
+  end
+
   defp await_started(count) do
     for _ <- 1..count, into: %{} do
       assert_receive {:started, pid, index, token}, 30_000
@@ -97,5 +107,56 @@ defmodule ShardsTest do
     refute_received _
     options = [name: {client(:ap), name}, count: 2, child: Reporter]
     assert_raise ArgumentError, ~r/:cp/, fn -> Shards.start_link(options) end
+  end
+
+  test "a stopping worker gives up its share, but still enforces its count", %{name: name} do
+    Process.flag(:trap_exit, true)
+    {client, _} = pool = {client(:cp), name}
+    child = child(120_000, slow: true)
+    {:ok, worker} = Shards.start_link(name: pool, count: 3, child: child)
+    children = await_started(3)
+    stop = Task.async(fn -> GenServer.stop(worker) end)
+    start_worker(pool, 3)
+    for index <- [1, 2], do: send(await_terminating(index), :finish)
+    assert %{1 => _, 2 => _} = await_started(2)
+
+    members = Quorate.members({client, name <> "/workers"})
+    assert {leaving, _} = List.keyfind(members, %{"shards" => 3, "leaving" => true}, 1)
+    {:ok, other} = Shards.start_link(name: pool, count: 4, child: Reporter)
+    assert_receive {:EXIT, ^other, {:quorate, :refused, why}}, 30_000
+    assert why =~ leaving
+
+    send(children[0].pid, :finish)
+    Task.await(stop)
+    assert %{0 => _} = await_started(1)
+  end
+
+  test "a child that blocks in init/1 is killed after its shutdown time", %{name: name} do
+    Logs.forward("still running after 51 ms")
+    pool = {client(:cp), name}
+    {:ok, worker} = Shards.start_link(name: pool, count: 2, child: child(51, slow_init: true))
+    children = await_started(2)
+    start_worker(pool, 2)
+    for {index, _} <- await_started(1), do: refute(Process.alive?(children[index].pid))
+    assert_receive {:log, _}, 30_000
+    GenServer.stop(worker, :normal, 30_000)
+    for {_, child} <- children, do: refute(Process.alive?(child.pid))
+  end
+
+  test "an invalid name is rejected" do
+    client = client(:cp)
+
+    for name <- ["", ".", ".."] do
+      options = [name: {client, name}, count: 1, child: Reporter]
+      assert_raise ArgumentError, ~r/valid string/, fn -> Shards.start_link(options) end
+    end
+  end
+
+  test "a negative index raises, and an index beyond the count has no owner", %{name: name} do
+    pool = {client(:cp), name}
+    start_worker(pool, 1)
+    await_started(1)
+    assert_raise ArgumentError, ~r/not -1/, fn -> Shards.call(pool, -1, :shard) end
+    assert Shards.call(pool, 1, :shard) == {:error, :no_owner}
   end
 end

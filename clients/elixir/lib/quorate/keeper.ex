@@ -5,7 +5,7 @@ defmodule Quorate.Keeper do
   # nothing here. Each name has a `Quorate.Guard`, which stops its process.
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Client, Clock, Entry, Guard, Limiter, Log, Recovery, Release, Renewal}
+  alias Quorate.{Client, Clock, Entry, Guard, Limiter, Log, Recovery, Release, Renewal, Slots}
 
   def start_link(options) do
     options = Client.hide_secrets(options)
@@ -42,6 +42,12 @@ defmodule Quorate.Keeper do
   """
   def forget(client, key), do: GenServer.call(client, {:forget, key})
 
+  @doc "Implements `Quorate.request_slot/2`."
+  def request_slot(client, name, count), do: GenServer.call(client, {:request_slot, name, count})
+
+  @doc "Implements `Quorate.release_slot/1`."
+  def release_slot({client, _, _} = slot), do: GenServer.cast(client, {:release_slot, slot})
+
   @doc "Returns whether an entry has a token, under a lease that was renewed in time."
   def valid?(config, entry), do: entry.token != nil and Guard.remaining(config, entry.renewed) > 0
 
@@ -60,7 +66,15 @@ defmodule Quorate.Keeper do
     send(self(), :renew)
     # `monitors`: the key of each entry's monitor. `releaser`: the task that releases entries.
     # `released`: entries for the next releaser. `failing`: the last renewal has failed.
-    state = %{config: config, entries: %{}, monitors: %{}, releaser: nil, released: []}
+    state = %{
+      config: config,
+      entries: %{},
+      monitors: %{},
+      releaser: nil,
+      released: [],
+      slots: %{}
+    }
+
     # `recovery`: the task that registers entries again. `missing`: keys for the next recovery.
     recovery = %{failing: false, deferring: false, recovery: nil, missing: MapSet.new()}
     {:ok, Map.merge(state, recovery)}
@@ -120,6 +134,16 @@ defmodule Quorate.Keeper do
     {:reply, entries, Enum.reduce(entries, state, &remove(&2, &1))}
   end
 
+  def handle_call({:request_slot, name, count}, {pid, _}, state) do
+    slot = {state.config.name, name, System.unique_integer([:monotonic])}
+    {status, slots} = Slots.request(state.slots, slot, count, pid)
+    {:reply, {status, slot}, %{state | slots: slots}}
+  end
+
+  @impl true
+  def handle_cast({:release_slot, slot}, state),
+    do: {:noreply, %{state | slots: Slots.release(state.slots, slot)}}
+
   # Renewals may overlap, so that one that hangs does not delay the next.
   @impl true
   def handle_info(:renew, %{config: config} = state) do
@@ -164,6 +188,9 @@ defmodule Quorate.Keeper do
     do: {:stop, reason, state}
 
   def handle_info({:EXIT, _renewal, _}, state), do: {:noreply, state}
+
+  def handle_info({{:slot_down, slot}, _, _, _, _}, state),
+    do: handle_cast({:release_slot, slot}, state)
 
   def handle_info({:DOWN, monitor, :process, _, _}, state) do
     entry = state.entries[state.monitors[monitor]]

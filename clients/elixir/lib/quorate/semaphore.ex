@@ -5,6 +5,9 @@ defmodule Quorate.Semaphore do
       {:ok, report} = Quorate.Semaphore.run("exports", 3, fn permit -> export(permit.token) end)
 
   With a limit of 1 this is a fair lock, which also excludes a plain holder of the same name.
+
+  At most `limit + 16` callers of one client wait in the shared queue. Further callers wait on their
+  own node, in order, so callers of another client can overtake them.
   """
 
   # Each place in the queue is a process of its own, the holder, and the function runs in a child of
@@ -18,6 +21,7 @@ defmodule Quorate.Semaphore do
   defstruct [:client, :name, :group, :limit, :member, :holder, :token]
 
   @retry 1_000
+  @extra_waiters 16
 
   @doc """
   Waits for a permit, calls `fun` with it in a new process, and releases the permit. Returns:
@@ -128,6 +132,7 @@ defmodule Quorate.Semaphore do
         {:DOWN, _, _, _, _} -> exit(:shutdown)
       end
 
+    slot = await_slot(request)
     member = "#{node()}/#{Base.encode16(:crypto.strong_rand_bytes(8), case: :lower)}"
     meta = %{limit: permit.limit}
     Quorate.join({client, permit.group}, member: member, meta: meta, rejoin: false)
@@ -136,9 +141,31 @@ defmodule Quorate.Semaphore do
 
     permit = %{permit | member: member, holder: self()}
     state = %{permit: permit, reply_to: reply_to, watch: watch, entries: [], task: nil, why: nil}
-    loop(Map.merge(request, state))
+    request |> Map.merge(state) |> Map.put(:slot, slot) |> loop()
   catch
     :exit, {:quorate, kind, why} -> exit({:shutdown, {kind, why}})
+  end
+
+  # Each waiter in the shared queue watches all others, so their cost grows quadratically.
+  defp await_slot(%{permit: permit} = request) do
+    client = Process.monitor(permit.client)
+    count = permit.limit + @extra_waiters
+    {status, slot} = Quorate.request_slot({permit.client, permit.name}, count)
+
+    if status == :wait do
+      if request.one_try, do: exit({:shutdown, :busy})
+
+      # Only the waiters in the shared queue log why they wait. Thousands would flood the logger.
+      receive do
+        {:quorate, :slot, ^slot} -> :ok
+        {:DOWN, ^client, _, _, _} -> exit({:shutdown, {:lost, "its client has ended"}})
+        {:DOWN, _, _, _caller, _} -> exit({:shutdown, :cancelled})
+        :cancel -> exit({:shutdown, :cancelled})
+      end
+    end
+
+    Process.demonitor(client, [:flush])
+    slot
   end
 
   defp loop(%{task: task, watch: watch} = state) do
@@ -240,6 +267,7 @@ defmodule Quorate.Semaphore do
 
   defp grant(state, token) do
     state = check(put_in(state.permit.token, token))
+    Quorate.release_slot(state.slot)
     send(state.reply_to, {state.reply_to, :acquired})
     state
   end

@@ -13,6 +13,7 @@ defmodule Quorate.Shards do
 
   - When the shard moves or the pool stops, the reason is `:shutdown`. The shard is released after
     the child has ended. The child is killed after its `:shutdown` time, or 5 s if that is infinite.
+    That time also applies to a child that is still in `init/1`.
   - When the shard is lost, the reason is `{:quorate, :name_lost, name, winner}`, and the child is
     killed after a tenth of the `:ttl` (5 s at most).
 
@@ -21,8 +22,9 @@ defmodule Quorate.Shards do
   the oldest worker has another `:count`.
   """
 
-  # Each shard has a process of its own, the holder, which registers the name and is the parent of
-  # the child. Safety rests on that name alone. The pool only starts and stops holders.
+  # Each shard has a process of its own, the holder, which registers the name. Safety rests on
+  # that name alone. The pool only starts and stops holders. The child's parent is another process
+  # below the holder, because a parent is blocked for as long as its child is in `init/1`.
 
   use GenServer, shutdown: :infinity
   require Logger
@@ -62,14 +64,22 @@ defmodule Quorate.Shards do
 
   defp valid_name?(pool) do
     is_binary(pool.name) and
-      match?(%{name: same, text: same}, Quorate.resolve(key(pool, pool.count - 1)))
+      Enum.all?([{pool.client, pool.name}, key(pool, pool.count - 1)], fn key ->
+        match?(%{name: same, text: same}, Quorate.resolve(key))
+      end)
   end
 
   defp key(pool, index), do: {pool.client, "#{pool.name}/shards/#{index}"}
 
-  @doc "Returns the child that runs a shard, on any node. The caller need not be a worker."
+  @doc """
+  Returns the child that runs a shard, on any node. The caller need not be a worker, so the count is
+  not checked: an index of `count` or more gives `{:error, :no_owner}`. A negative index raises.
+  """
   @spec whereis(Quorate.key(), non_neg_integer, timeout) :: {:ok, pid} | {:error, error}
   def whereis(pool, index, timeout \\ 5_000) when is_integer(index) do
+    if index < 0,
+      do: raise(ArgumentError, "Quorate: a shard's index has to be 0 or more, not #{index}")
+
     case Quorate.owner(key(Quorate.resolve(pool), index)) do
       nil -> {:error, :no_owner}
       holder when is_pid(holder) -> ask_holder(holder, timeout)
@@ -122,8 +132,7 @@ defmodule Quorate.Shards do
 
   @impl true
   def handle_info(:join, %{pool: pool} = state) do
-    options = [member: pool.member, meta: %{shards: pool.count}]
-    Quorate.join({pool.client, "#{pool.name}/workers"}, options)
+    join(pool, %{shards: pool.count})
     {:noreply, state}
   catch
     :exit, {:quorate, :unavailable, why} ->
@@ -169,6 +178,7 @@ defmodule Quorate.Shards do
   def terminate(_reason, state) do
     holders = Map.keys(state.holders)
     Enum.each(holders, &send(&1, :stop))
+    if holders != [], do: announce_leaving(state.pool)
 
     for holder <- holders do
       monitor = Process.monitor(holder)
@@ -176,9 +186,24 @@ defmodule Quorate.Shards do
     end
   end
 
+  # The other workers can then claim each shard as soon as it is free. Leaving the group would do
+  # that too, but would let a pool with another count start while children still run here.
+  defp announce_leaving(pool) do
+    join(pool, %{shards: pool.count, leaving: true})
+  catch
+    :exit, reason ->
+      log(
+        pool,
+        "keeps its share until all children have stopped: #{Exception.format_exit(reason)}"
+      )
+  end
+
+  defp join(pool, meta),
+    do: Quorate.join({pool.client, "#{pool.name}/workers"}, member: pool.member, meta: meta)
+
   defp rebalance(%{pool: %{count: count} = pool} = state) do
     members = state.entries |> Enum.filter(& &1[:group]) |> Enum.sort_by(& &1.token)
-    peers = Enum.filter(members, &(&1.meta["shards"] == count))
+    peers = Enum.filter(members, &(&1.meta["shards"] == count and &1.meta["leaving"] != true))
     rank = Enum.find_index(peers, &(&1.member == pool.member))
 
     cond do
@@ -186,7 +211,7 @@ defmodule Quorate.Shards do
       rank == nil ->
         {:noreply, state}
 
-      hd(members) != hd(peers) ->
+      hd(members).meta["shards"] != count ->
         why =
           "#{hd(members).member} uses #{inspect(pool.name)} with " <>
             "#{inspect(hd(members).meta["shards"])} shards, not #{count}; use one count everywhere"
@@ -196,7 +221,8 @@ defmodule Quorate.Shards do
       true ->
         share = div(count, length(peers)) + if(rank < rem(count, length(peers)), do: 1, else: 0)
         state = stop_surplus(state, share)
-        earlier_agree = Enum.at(members, rank).member == pool.member
+        earlier = Enum.take_while(members, &(&1.member != pool.member))
+        earlier_agree = Enum.all?(earlier, &(&1.meta["shards"] == count))
         unless earlier_agree, do: log(pool, "waits for a worker with another count to leave")
         {:noreply, if(earlier_agree, do: claim_free(state, share), else: state)}
     end
@@ -212,11 +238,11 @@ defmodule Quorate.Shards do
     taken = for %{name: name} <- state.entries, into: MapSet.new(), do: {pool.client, name}
     busy = MapSet.new(Map.values(state.holders) ++ state.paused)
     free = Enum.reject(0..(pool.count - 1), &(&1 in busy or key(pool, &1) in taken))
-    parent = self()
+    worker = self()
 
     for index <- Enum.take_random(free, share - length(state.active)), reduce: state do
       state ->
-        holder = spawn_link(fn -> hold(pool, index, parent) end)
+        holder = spawn_link(fn -> hold(pool, index, worker) end)
         %{state | holders: Map.put(state.holders, holder, index), active: [holder | state.active]}
     end
   end
@@ -224,7 +250,7 @@ defmodule Quorate.Shards do
   defp log(pool, text), do: Logger.warning("Quorate: the pool #{inspect(pool.name)} #{text}")
 
   # The functions below run in a holder.
-  defp hold(pool, index, parent) do
+  defp hold(pool, index, worker) do
     Process.flag(:trap_exit, true)
     key = key(pool, index)
 
@@ -232,11 +258,12 @@ defmodule Quorate.Shards do
          token when token != nil <- Quorate.token(key),
          :wanted <- receive(do: (:stop -> :surplus), after: (0 -> :wanted)) do
       spec = Supervisor.child_spec(child(pool.child, index, token), [])
-      child = start_child(spec.start)
+      time = shutdown_time(spec[:shutdown])
+      parent = spawn_link(fn -> run_child(spec.start, time) end)
       :timer.send_interval(@retry, :check)
-      reason = await_stop(key, token, child)
-      send(parent, {:stopping, self()})
-      Quorate.stop_child(child, reason, shutdown_time(spec[:shutdown]))
+      reason = await_stop(key, token, parent)
+      send(worker, {:stopping, self()})
+      Quorate.stop_child(parent, reason, time)
     end
   end
 
@@ -247,28 +274,20 @@ defmodule Quorate.Shards do
 
   defp child(module, index, token), do: child({module, []}, index, token)
 
-  defp start_child({module, function, arguments}) do
-    case apply(module, function, arguments) do
-      {:ok, child} -> child
-      {:ok, child, _info} -> child
-      other -> exit({:child_not_started, other})
-    end
-  end
-
   defp shutdown_time(:brutal_kill), do: 0
   defp shutdown_time(time), do: if(is_integer(time), do: time, else: @shutdown)
 
-  defp await_stop({_, name} = key, token, child) do
+  defp await_stop({_, name} = key, token, parent) do
     receive do
-      {:which_child, reply_to} ->
-        send(reply_to, {reply_to, child})
-        await_stop(key, token, child)
+      {:which_child, _} = request ->
+        send(parent, request)
+        await_stop(key, token, parent)
 
       :stop ->
         :shutdown
 
-      {:EXIT, ^child, reason} ->
-        exit({:child_ended, reason})
+      {:EXIT, ^parent, reason} ->
+        exit(reason)
 
       {:EXIT, _, reason} when reason != :normal ->
         reason
@@ -276,11 +295,39 @@ defmodule Quorate.Shards do
       # `Quorate.unregister_name/1` on this node frees the name without an exit signal.
       :check ->
         if Quorate.token(key) == token,
-          do: await_stop(key, token, child),
+          do: await_stop(key, token, parent),
           else: {:quorate, :name_lost, name, nil}
 
       _other ->
-        await_stop(key, token, child)
+        await_stop(key, token, parent)
+    end
+  end
+
+  # The functions below run in the parent of a child.
+  defp run_child({module, function, arguments}, time) do
+    Process.flag(:trap_exit, true)
+
+    case apply(module, function, arguments) do
+      {:ok, child} -> supervise(child, time)
+      {:ok, child, _info} -> supervise(child, time)
+      other -> exit({:child_not_started, other})
+    end
+  end
+
+  defp supervise(child, time) do
+    receive do
+      {:which_child, reply_to} ->
+        send(reply_to, {reply_to, child})
+        supervise(child, time)
+
+      {:EXIT, ^child, reason} ->
+        exit({:child_ended, reason})
+
+      {:EXIT, _, reason} when reason != :normal ->
+        Quorate.stop_child(child, reason, time)
+
+      _other ->
+        supervise(child, time)
     end
   end
 end

@@ -9,6 +9,7 @@ defmodule Reporter do
   def init(options) do
     Process.flag(:trap_exit, true)
     send(options[:test], {:started, self(), options[:shard], options[:token]})
+    if options[:slow_init], do: receive(do: (:finish -> :ok))
     {:ok, options}
   end
 
