@@ -110,6 +110,7 @@ pub enum InboxUpdate {
 ///         InboxUpdate::Message(message) => println!("to {}: {}", message.to.key(), message.text),
 ///         InboxUpdate::Gap { lost } => println!("something is missing: {lost:?}"),
 ///         InboxUpdate::Interrupted(why) => println!("nothing comes for now: {why}"),
+///         _ => {}
 ///     }
 /// }
 /// # }
