@@ -474,6 +474,7 @@ async fn a_flipped_bit_and_a_hole_are_refused_with_one_line() {
 
 #[tokio::test]
 async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
+    const SEGMENT_LEN: usize = 1 << 20;
     let data = directory();
     let store = open(data.path()).unwrap();
     for batch in 0..40 {
@@ -500,11 +501,29 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
     let len = whole.len() as u64;
     tear("half is gone", &|file| file.set_len(len / 2).unwrap());
     tear("all is gone", &|file| file.set_len(0).unwrap());
-    tear("the first page is gone", &|file| file.write_all(&[0; 4096]).unwrap());
-    tear("noise in the middle", &|file| {
-        file.seek(SeekFrom::Start(500_000)).unwrap();
-        file.write_all(&[0xa5; 4096]).unwrap();
-    });
+
+    // Which segments of the file are still in use depends on the timing of sled's threads. Damage
+    // to a segment that sled has freed is harmless, so the log may be opened if it is complete.
+    for (name, offset, byte) in [("the first page is gone", 0, 0), ("noise in the middle", 500_000, 0xa5)] {
+        let places = Vec::from_iter((offset..len).step_by(SEGMENT_LEN));
+        let damage = |file: &mut File, place: u64| {
+            file.seek(SeekFrom::Start(place)).unwrap();
+            file.write_all(&[byte; 4096]).unwrap();
+        };
+        tear(name, &|file| places.iter().for_each(|place| damage(file, *place)));
+        for &place in &places {
+            let (_guard, torn) = as_killed(data.path());
+            damage(&mut OpenOptions::new().write(true).open(torn.join("db")).unwrap(), place);
+            match open_with(&torn, true, Fdatasync) {
+                Ok(mut store) => {
+                    println!("the damage at {place} of {len} bytes was not rejected");
+                    assert!(all(&mut store.0).await == entries(1, 0..8_000), "{name}, at {place}: entries are lost");
+                    close(store);
+                }
+                rejected => drop(refusal(rejected)),
+            }
+        }
+    }
 }
 
 #[test]
