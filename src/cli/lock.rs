@@ -125,7 +125,7 @@ async fn needs_release(held: &Permit, client: &Client) -> bool {
 async fn acquire(args: &LockArgs, client: &Client, signals: &mut SignalRelay) -> Result<Permit, (String, Exit)> {
     let name = &args.name;
     let wait_timeout = args.wait_timeout.filter(|time| !time.is_zero());
-    let tries_once = args.no_wait || wait_timeout != args.wait_timeout;
+    let tries_once = args.no_wait || args.wait_timeout == Some(Duration::ZERO);
     let give_up = Notify::new();
     let mut last_reason = None;
     let on_wait = |reason: WaitReason| {

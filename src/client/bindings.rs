@@ -71,7 +71,7 @@ pub(super) struct EntryState {
 #[derive(Debug)]
 pub(super) struct Bindings {
     recovery: Recovery,
-    /// Whether a member that has ended joins again. Otherwise it is lost, like a name.
+    /// True if a member that has ended joins again. Otherwise it is lost, like a name.
     pub members_rejoin: bool,
     entries: BTreeMap<Holder, Binding>,
     tokens: BTreeMap<Token, Holder>,

@@ -70,7 +70,7 @@ impl Client {
 pub struct Lease {
     renewer: Arc<LeaseRenewer>,
     task: JoinHandle<()>,
-    /// Whether dropping the lease revokes it in the background, instead of letting it expire.
+    /// True if dropping the lease revokes it in the background, instead of letting it expire.
     pub(super) revokes_on_drop: bool,
 }
 

@@ -36,7 +36,7 @@ struct UpdateLog {
     updates: Vec<usize>,
 }
 
-/// What the workers believe. A weak reference dies with the task that works under it.
+/// The state of all workers. A weak reference dies with the task that works under it.
 #[derive(Default)]
 struct Observed {
     bug: Option<InjectedBug>,
@@ -44,7 +44,7 @@ struct Observed {
     permits_by_worker: [usize; WORKERS],
     shards: Vec<(usize, Weak<Shard>)>,
     newest_tokens: BTreeMap<usize, Token>,
-    /// Whether each update was applied. `None` means that its outcome is unknown.
+    /// The outcome of each update: true if it was applied, and `None` if that is unknown.
     outcomes: Vec<Option<bool>>,
 }
 

@@ -41,7 +41,7 @@ class Reply(Generic[T]):
 
 
 class KeptAlive(NamedTuple):
-    """The answer to a keep-alive."""
+    """The response to a keep-alive."""
 
     expires_in: float
     digest: int

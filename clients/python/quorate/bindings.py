@@ -29,9 +29,9 @@ class Binding:
     token: Token | None = None
     #: Every token that it has had, with its lease. The user may know only the first.
     tokens: dict[Token, str] = field(default_factory=dict)
-    #: Whether the whole lease is lost together with this entry.
+    #: True if the whole lease is lost together with this entry.
     is_required: bool = False
-    #: Whether the registry may have an older meta than `body`.
+    #: True if the registry may have an older meta than `body`.
     is_outdated: bool = False
     #: The thread that bound the entry first.
     thread: threading.Thread = field(default_factory=threading.current_thread)

@@ -184,7 +184,7 @@ class Lease:
         timeout: float = math.inf,
     ) -> Entry:
         """Registers a name until it is released, or this lease ends. If a `required` name is lost,
-        the whole lease is lost. The request is idempotent, so it is no lock between threads."""
+        the whole lease is lost. The request is idempotent, so threads are not excluded."""
         body = {"owner": owner, "meta": copy_meta(meta)}
         return self._bind(name_path(name), body, required, timeout)
 

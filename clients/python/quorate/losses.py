@@ -26,7 +26,7 @@ def entry_lost(entry: Entry, how: str) -> LeaseLost:
 
 
 def end_process(lost: LeaseLost) -> None:
-    """Ends this process at once with exit code 2, without any cleanup. For `on_lost`, if the work
+    """Ends this process immediately with exit code 2, without cleanup. For `on_lost`, if the work
     cannot be interrupted in any other way. Says why if standard error has room for it."""
     try:
         if select.select([], [2], [], 0)[1]:

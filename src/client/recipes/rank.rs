@@ -42,11 +42,11 @@ impl SharedSetting {
         members.sort_by_key(|member| member.token);
         let Some(position) = members.iter().position(|member| is_own(member)) else { return Ok(None) };
 
-        let meta = |member: &Entry| member.meta.decode::<Value>().unwrap_or_default();
-        let agrees = |member: &Entry| meta(member)[self.key] == self.value;
-        let stays = |member: &Entry| meta(member)["leaving"] != true;
-        let oldest = members[0];
-        if !agrees(oldest) {
+        let metas = Vec::from_iter(members.iter().map(|member| member.meta.decode::<Value>().unwrap_or_default()));
+        let agrees = |meta: &Value| meta[self.key] == self.value;
+        let stays = |meta: &Value| meta["leaving"] != true;
+        if !agrees(&metas[0]) {
+            let oldest = members[0];
             return Err(RecipeError::Mismatch {
                 setting: self.key,
                 ours: self.value,
@@ -55,9 +55,9 @@ impl SharedSetting {
                 member: oldest.holder_text().to_owned(),
             });
         }
-        let earlier = &members[..position];
-        let ahead = earlier.iter().filter(|member| stays(member)).count();
-        let behind = members[position + 1..].iter().filter(|member| agrees(member) && stays(member)).count();
-        Ok(Some(Rank { ahead, members: ahead + 1 + behind, is_disputed: !earlier.iter().all(|member| agrees(member)) }))
+        let earlier = &metas[..position];
+        let ahead = earlier.iter().filter(|meta| stays(meta)).count();
+        let behind = metas[position + 1..].iter().filter(|meta| agrees(meta) && stays(meta)).count();
+        Ok(Some(Rank { ahead, members: ahead + 1 + behind, is_disputed: !earlier.iter().all(agrees) }))
     }
 }

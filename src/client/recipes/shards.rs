@@ -168,6 +168,9 @@ impl Shards {
         // The newest claims are stopped first, because they may not have started a handler yet.
         let active = Vec::from_iter(claims.iter().filter(|claim| !claim.stop.initialized()));
         active.iter().skip(share).for_each(|claim| claim.stop());
+        if active.len() >= share {
+            return Ok(Vec::new());
+        }
 
         let owned = entries.iter().filter_map(|entry| match &entry.holder {
             Holder::Owner(name, _) => name.as_str().strip_prefix(&self.prefix).map(str::to_owned),
@@ -177,7 +180,7 @@ impl Shards {
         let mut free = Vec::from_iter((0..count).filter(|index| !taken.contains(&index.to_string())));
         // In a fixed order, all workers would compete for the same shards.
         free.sort_by_cached_key(|_| random(&self.client));
-        free.truncate(share.saturating_sub(active.len()));
+        free.truncate(share - active.len());
         Ok(free)
     }
 
