@@ -106,6 +106,7 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         return Ok(super::usage("with --dns off and --consul off there is nothing to serve: leave one of them on"));
     }
     raise_descriptor_limit();
+    args.servers.disable_discovery();
     args.servers.shuffle();
     let memory = args.memory.or_else(cgroup_limit).unwrap_or(Config::MEMORY_DEFAULT);
     if memory < Config::MEMORY_MIN {

@@ -31,7 +31,7 @@ pub(super) struct Connect {
 #[derive(Args, Clone, Debug)]
 pub(super) struct Servers {
     /// Servers of the cluster; if one cannot answer, the next is tried
-    /// [default: all servers of a running `quorate dev`, or else 127.0.0.1:7401]
+    /// [default: 127.0.0.1:7401, or, except for an agent, all servers of a running `quorate dev`]
     #[arg(long, env = "QUORATE_ENDPOINTS", value_name = "URL,…", value_delimiter = ',')]
     endpoints: Vec<String>,
     /// Use only servers of the cluster with this id, which `quorate cluster` shows
@@ -124,6 +124,14 @@ impl Servers {
         let has_credential = self.credential_file.is_some() || std::env::var_os("QUORATE_CREDENTIAL").is_some();
         let discovered = if has_credential { None } else { dev_urls() };
         discovered.unwrap_or_else(|| vec![first_url()])
+    }
+
+    /// Uses only the default server if no endpoints were given. Any local user can pose as
+    /// `quorate dev`, so a program that forwards access tokens must not look for it.
+    pub fn disable_discovery(&mut self) {
+        if self.endpoints.is_empty() {
+            self.endpoints.push(first_url());
+        }
     }
 
     pub fn has_certificate(&self) -> bool {

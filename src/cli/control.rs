@@ -59,7 +59,7 @@ async fn discover() -> Option<Vec<String>> {
     let mut nodes = serde_json::from_slice::<Vec<NodeBody>>(&body).ok()?;
 
     // Any local user can open the control port. That must not divert requests from a server that
-    // requires access tokens, because an agent forwards those of its callers.
+    // requires access tokens.
     let status = Caller::new(&first_url()).ok()?.status("/v1/credential", DISCOVERY_TIMEOUT).await;
     if nodes.is_empty() || status == Ok(StatusCode::UNAUTHORIZED.as_u16()) {
         return None;

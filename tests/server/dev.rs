@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use test_support::{temporary, until};
 
+use super::agent::support::{self as agent, Agent};
 use super::cli::{expect, run};
 use super::http::raw;
 use super::nodes::{Nodes, QUORATE, stderr};
@@ -288,4 +289,10 @@ fn another_program_on_the_control_port_cannot_divert_access_tokens() {
     let mut names = without_endpoints(port, "names --timeout-ms 100");
     until("the list is well-formed", || is_diverted(&mut names));
     assert!(!is_diverted(names.env("QUORATE_CREDENTIAL", &credential.token)));
+
+    // An agent may have no access token of its own, and still forwards those of its callers.
+    let mut command = agent::command(&[], &["--timeout-ms", "300"]);
+    let agent = Agent::spawn(command.env("QUORATE_DEV_PORT", port.to_string()).env_remove("QUORATE_ENDPOINTS"));
+    let error = agent.get("/v1/kv/a").body;
+    assert!(error.contains(&format!("127.0.0.1:{port}")) && !error.contains("127.0.0.1:1:"), "{error}");
 }
