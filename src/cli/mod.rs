@@ -155,7 +155,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Local cluster", &["dev", "cut", "heal", "kill", "pause", "resume", "restart"]),
     ("Servers", &["serve", "agent", "health", "cluster", "usage", "backup", "restore", "credential", "completions"]),
     #[cfg(feature = "referee")]
-    ("Referee", &["compare", "campaign", "check", "export", "clean"]),
+    ("Referee", &["compare", "check", "export", "clean"]),
 ];
 
 /// Returns the command line with its commands in groups, which clap does not know.

@@ -44,7 +44,6 @@
 //! | check a history in a file for linearizability | [`check_file`] |
 
 mod analysis;
-mod campaign;
 mod check;
 mod checker;
 mod compare;
@@ -58,7 +57,6 @@ mod systems;
 mod web;
 
 pub use crate::analysis::words::plural;
-pub use crate::campaign::{CAMPAIGN_FILE, CampaignLog, CampaignSettings, LogError, SeedCounts, SeedResult, Seeds};
 pub use crate::check::{
     CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results, read_expected,
 };

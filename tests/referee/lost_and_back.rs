@@ -119,7 +119,7 @@ fn a_leave_with_an_unknown_token_does_not_end_the_members_other_grant() {
 
 #[test]
 fn the_token_of_an_ended_grant_does_not_end_a_later_grant() {
-    // Found by a campaign: m leaves without a token, joins again, and a last call leaves with the
+    // Seen in a real run: m leaves without a token, joins again, and a last call leaves with the
     // first token.
     let history = |late: bool| {
         let mut log = Log::default();

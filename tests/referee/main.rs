@@ -1,7 +1,6 @@
 //! Tests of the referee.
 
 mod analysis;
-mod campaigns;
 mod check_command;
 mod checker;
 mod comparison;
@@ -28,6 +27,7 @@ mod page;
 mod partition_sides;
 mod reference;
 mod report;
+mod run_directories;
 mod runner;
 mod saved_runs;
 mod teaching;

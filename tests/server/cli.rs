@@ -263,7 +263,7 @@ fn bash_completes_the_values_of_flags_and_offers_files_only_for_paths() {
         ("serve --mode ", "cp ap"),
         ("agent --service-mode ", "cp ap"),
         ("compare --systems et", "etcd etcd-stale"),
-        ("campaign --faults hal", "halves"),
+        ("compare --faults hal", "halves"),
         ("compare --net ", "loopback netns"),
         ("check --model k", "kv"),
         ("dev --conflicts o", "oldest"),

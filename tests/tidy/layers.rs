@@ -60,7 +60,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/report", &["checker", "run", "formats", "saved", "analysis", "promises", "web"]),
     ("referee/check", &["checker", "run", "formats", "analysis"]),
     ("referee/compare", &["run", "formats", "saved"]),
-    ("referee/campaign", &["run", "promises", "report"]),
     ("referee/systems", &["checker", "run", "formats", "report"]),
 ];
 /// The crates whose files are one layer.

@@ -6,8 +6,8 @@ use quorate_referee::{CleanError, leftovers};
 
 use crate::cli::Exit;
 
-/// Removes the data of nodes that a comparison or campaign left when it was killed; histories,
-/// reports and logs stay
+/// Removes the data of nodes that a comparison left when it was killed; histories, reports and
+/// logs stay
 #[derive(clap::Args, Clone, Debug)]
 pub struct CleanArgs {
     /// The directory of the run (its --out)

@@ -89,7 +89,7 @@ impl Net {
     }
 }
 
-pub(super) fn parse_net(text: &str) -> Result<Net, String> {
+fn parse_net(text: &str) -> Result<Net, String> {
     let known = [Net::Loopback, Net::Netns].into_iter().find(|net| net.as_str() == text);
     known.ok_or_else(|| format!("unknown --net {text:?}: use loopback or netns"))
 }
@@ -225,12 +225,12 @@ fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
 }
 
 /// Returns the systems only to ask what they can do, or what is wrong with one of them.
-pub(super) fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
+fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
     entrants(systems, &TestEnvironment::new(PathBuf::new(), PathBuf::new()))
 }
 
 /// Refuses faults that a deciding system cannot get: its verdict would be unknown at best.
-pub(super) fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
+fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
     for Entrant { system, .. } in systems.iter().filter(|entrant| entrant.decides) {
         let why_not = |kind: &FaultKind| {
             kind.actions().into_iter().find_map(|action| system.rules_out(action, net == Net::Netns))
@@ -246,22 +246,22 @@ pub(super) fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -
     Ok(())
 }
 
-pub(super) fn slowest(entrants: &[Entrant]) -> Pace {
+fn slowest(entrants: &[Entrant]) -> Pace {
     entrants.iter().map(|entrant| entrant.system.pace()).fold(Pace::default(), Pace::slower)
 }
 
-pub(super) fn rate(chosen: Option<u32>, pace: Pace) -> u32 {
+fn rate(chosen: Option<u32>, pace: Pace) -> u32 {
     chosen.or(pace.rate).unwrap_or(Settings::default().rate)
 }
 
 /// Systems write below `out`.
-pub(super) fn place(out: &Path) -> anyhow::Result<TestEnvironment> {
+fn place(out: &Path) -> anyhow::Result<TestEnvironment> {
     let program = std::env::current_exe().context("cannot find the quorate executable")?;
     Ok(TestEnvironment::new(program, out.to_owned()))
 }
 
 /// The machine, the disk under `out`, and what cuts links.
-pub(super) fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
+fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     let facts = machine_facts(out);
     let mut facts = facts.with_context(|| format!("cannot measure the disk under {}", out.display()))?;
     let cutter = match net {
@@ -284,7 +284,7 @@ async fn compare_and_judge(comparison: Comparison, progress: &Progress) -> Resul
     }
 }
 
-pub(super) fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, String> {
+fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, String> {
     let mut entrants = Vec::<Entrant>::new();
     for name in names {
         let system = system_named(name, place)?;
@@ -312,7 +312,7 @@ fn command(args: &CompareArgs, plan: &FaultPlan, rate: u32) -> String {
 }
 
 /// Becomes true at SIGINT or SIGTERM.
-pub(super) fn interrupted() -> watch::Receiver<bool> {
+fn interrupted() -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
         crate::cli::serve::stop_signal().await;

@@ -1,6 +1,5 @@
 //! The commands of the referee, one in each file.
 
-mod campaign;
 mod check;
 mod clean;
 mod compare;
@@ -16,8 +15,6 @@ use super::Exit;
 pub enum RefereeCommand {
     /// Runs several systems through the same partitions, and shows which promises each kept
     Compare(compare::CompareArgs),
-    /// Runs many short comparisons, and keeps those that failed
-    Campaign(campaign::CampaignArgs),
     /// Judges a saved run again, or checks whether histories are linearizable
     Check(check::CheckArgs),
     /// Exports a recorded history for Knossos or porcupine to check
@@ -30,7 +27,6 @@ pub fn run(command: RefereeCommand) -> anyhow::Result<Exit> {
     match command {
         RefereeCommand::Check(args) => Ok(check::run(&args)),
         RefereeCommand::Export(args) => export::run(&args),
-        RefereeCommand::Campaign(args) => campaign::run(args),
         RefereeCommand::Clean(args) => Ok(clean::run(&args)),
         RefereeCommand::Compare(args) => compare::run(args),
     }

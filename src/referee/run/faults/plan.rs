@@ -72,15 +72,6 @@ impl FaultPlan {
     pub fn length(&self) -> Duration {
         Duration::from_millis(self.length_ms)
     }
-
-    /// Returns the time of the shortest fault, from its first step to its last.
-    pub fn shortest_ms(&self) -> Option<u64> {
-        let length = |first: &Fault| {
-            let steps = self.faults.iter().filter(|fault| fault.group == first.id);
-            Some(steps.filter_map(|step| step.until_ms).max()?.saturating_sub(first.at_ms))
-        };
-        self.faults.iter().filter(|fault| fault.id == fault.group).filter_map(length).min()
-    }
 }
 
 /// Repeats the faults of another run.

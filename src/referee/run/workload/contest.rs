@@ -316,9 +316,9 @@ fn suffix(k: usize) -> char {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::campaign::CampaignSettings;
-    use crate::run::faults::kinds::FaultKind;
+    use crate::run::faults::kinds::{FaultKind, FaultKinds};
     use crate::run::faults::partition::Cut;
+    use crate::run::faults::plan::FaultPlan;
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -420,25 +420,14 @@ mod tests {
         assert_eq!(ended, expected);
     }
 
-    /// Uses all kinds of fault, alone and overlapping, as a campaign makes them.
+    /// Uses all kinds of fault, including those whose steps overlap.
     #[test]
-    fn every_partition_of_a_campaign_has_names_that_two_nodes_register_without_knowing_of_each_other() {
+    fn every_partition_has_names_that_two_nodes_register_without_knowing_of_each_other() {
         let nodes = vec![1, 2, 3, 4, 5];
         let mut partitions = 0;
         for seed in 1..=200 {
-            let (systems, faults, net) = (Vec::new(), FaultKind::ALL.to_vec(), String::new());
-            let terms = CampaignSettings {
-                format: 1,
-                systems,
-                nodes: 5,
-                faults,
-                per_run: 2,
-                seconds: None,
-                net,
-                rate: 0,
-                fault_ms: 0,
-            };
-            let faults = terms.plan(seed).unwrap().faults;
+            let kind = FaultKind::ALL[seed as usize % FaultKind::ALL.len()];
+            let faults = FaultPlan::new(&FaultKinds(vec![kind]), 40, nodes.len(), seed).unwrap().faults;
             let begins = faults.iter().map(|fault| (fault.at_ms, true, fault));
             let ends = faults.iter().filter_map(|fault| Some((fault.until_ms?, false, fault)));
             let mut moments = begins.chain(ends).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! Campaigns (repeated comparisons), and the cleanup after a killed run.
+//! The directory of a run: its schedule can be replayed, and `clean` removes a killed run's data.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -14,35 +14,13 @@ fn printed(done: &Output) -> String {
 }
 
 #[test]
-#[ignore = "long: two runs of 8 s"]
-fn a_passing_campaign_keeps_only_its_counts_and_repeats_no_seed() {
+#[ignore = "long: two comparisons"]
+fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
     let dir = temporary();
-    let args = ["campaign", "--systems", "cp", "--nodes", "3", "--faults", "halves,kill", "--faults-per-run", "1"];
-    let args = [&args[..], &["--seconds-per-system", "8", "--seeds", "1..2", "--out", "c"]].concat();
-    let first = quorate(&args, dir.path());
-    assert_eq!(first.status.code(), Some(0), "{}", printed(&first));
-    assert!(printed(&first).contains("seed 1: kill: cp holds"), "{}", printed(&first));
-    assert!(printed(&first).contains("2 held, 0 violated, 0 unknown, 0 not finished; c"), "{}", printed(&first));
-    let kept = std::fs::read_dir(dir.path().join("c")).unwrap().map(|entry| entry.unwrap().file_name());
-    assert_eq!(kept.collect::<Vec<_>>(), ["campaign.ndjson"]);
-
-    let began = std::time::Instant::now();
-    let again = quorate(&args, dir.path());
-    assert!(began.elapsed().as_secs() < 5 && printed(&again).contains("2 held"), "{}", printed(&again));
-    let other = quorate(&[&args[..], &["--rate", "100"]].concat(), dir.path());
-    assert_eq!(other.status.code(), Some(64));
-    assert!(printed(&other).contains("is of a campaign with other arguments"), "{}", printed(&other));
-}
-
-#[test]
-#[ignore = "long: a campaign and a comparison"]
-fn a_campaign_convicts_a_planted_flaw_and_keeps_what_replays_it() {
-    let dir = temporary();
-    let args = ["campaign", "--systems", "ap-never-resolves", "--nodes", "3", "--faults", "halves", "--seeds", "5..5"];
-    let done = quorate(&[&args[..], &["--seconds-per-system", "10", "--out", "c"]].concat(), dir.path());
+    let args = ["compare", "--systems", "ap-never-resolves", "--nodes", "3", "--faults", "halves", "--seed", "5"];
+    let done = quorate(&[&args[..], &["--seconds-per-system", "10", "--out", "failed"]].concat(), dir.path());
     assert_eq!(done.status.code(), Some(1), "{}", printed(&done));
-    assert!(printed(&done).contains("ap-never-resolves: agreement violated"), "{}", printed(&done));
-    let kept = dir.path().join("c/seed-5");
+    let kept = dir.path().join("failed");
     for file in ["schedule.json", "index.html", "report.json", "ap-never-resolves/history.ndjson"] {
         assert!(kept.join(file).exists(), "{file}");
     }
@@ -54,21 +32,6 @@ fn a_campaign_convicts_a_planted_flaw_and_keeps_what_replays_it() {
     assert_eq!(replayed.status.code(), Some(0), "{}", printed(&replayed));
     let met = |path: &Path| std::fs::read_to_string(path).unwrap();
     assert_eq!(met(&kept.join("schedule.json")), met(&dir.path().join("replayed/schedule.json")));
-}
-
-#[test]
-#[ignore = "long: two runs of 8 s"]
-fn a_campaign_keeps_passing_seeds_if_asked_and_other_systems_do_not_decide_it() {
-    let dir = temporary();
-    let args = ["campaign", "--nodes", "3", "--faults", "halves", "--seconds-per-system", "8", "--seeds", "1..1"];
-    let other = quorate(&[&args[..], &["--systems", "3pc", "--out", "other"]].concat(), dir.path());
-    assert!(printed(&other).contains("seed 1: halves: 3pc violated"), "{}", printed(&other));
-    assert_eq!(other.status.code(), Some(0), "{}", printed(&other));
-
-    let kept = quorate(&[&args[..], &["--systems", "ap", "--keep", "--out", "kept"]].concat(), dir.path());
-    assert!(printed(&kept).contains("seed 1: halves: ap holds"), "{}", printed(&kept));
-    let again = quorate(&["check", "kept/seed-1"], dir.path());
-    assert_eq!(again.status.code(), Some(0), "{}", printed(&again));
 }
 
 #[test]
