@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""A node for lin-kv: Raft (Ongaro and Ousterhout 2014, figure 2), in memory.
+"""A node for lin-kv: Raft (Ongaro and Ousterhout 2014, figure 2).
 
-Every request goes through the log, a read too.
+    raft.py [DATA_DIRECTORY]
+
+Every request goes through the log, including reads. With a data directory, the node survives a kill.
 """
 
 import random
@@ -9,13 +11,15 @@ import sys
 import time
 
 from node import Node
+from storage import Storage
 
 
 class Raft(Node):
-    def __init__(self):
-        self.term, self.voted_for, self.votes, self.leader = 0, None, set(), None
-        # Entry 0 is in every log, so that each real entry has one before it.
-        self.log = [{"term": 0, "request": None}]
+    def __init__(self, directory=None):
+        self.storage = Storage(directory)
+        self.term, self.voted_for, self.log = self.storage.load()
+        self.votes = set()
+        self.leader = None
         self.committed = 0
         self.table = {}
         self.postpone_election()
@@ -30,7 +34,17 @@ class Raft(Node):
         if self.leads():
             self.replicate()
         elif time.monotonic() > self.election_at:
-            self.stand()
+            self.campaign()
+
+    # Persistent state. Each change is saved before any message that depends on it is sent.
+
+    def set_vote(self, term, voted_for):
+        self.term, self.voted_for = term, voted_for
+        self.storage.save_vote(term, voted_for)
+
+    def replace_log_from(self, index, entries):
+        self.log[index:] = entries
+        self.storage.save_entries(index, entries)
 
     # Elections
 
@@ -42,41 +56,50 @@ class Raft(Node):
         if term > self.term:
             if self.leads():
                 self.postpone_election()
-            self.term, self.voted_for, self.votes, self.leader = term, None, set(), None
+            self.set_vote(term, None)
+            self.votes, self.leader = set(), None
         return term == self.term
 
     def log_end(self):
         return [self.log[-1]["term"], len(self.log)]
 
-    def stand(self):
-        self.term, self.voted_for, self.votes, self.leader = self.term + 1, self.name, set(), None
+    def campaign(self):
+        self.set_vote(self.term + 1, self.name)
+        self.votes, self.leader = set(), None
         self.postpone_election()
         for peer in self.peers:
             self.send(peer, "request_vote", term=self.term, log_end=self.log_end())
         self.on_vote({"src": self.name}, self.term)
 
+    def may_vote_for(self, candidate, log_end):
+        return self.voted_for in (None, candidate) and log_end >= self.log_end()
+
     def on_request_vote(self, message, term, log_end):
         candidate = message["src"]
-        if self.is_current(term) and self.voted_for in (None, candidate) and log_end >= self.log_end():
-            self.voted_for = candidate
+        if self.is_current(term) and self.may_vote_for(candidate, log_end):
+            self.set_vote(term, candidate)
             self.postpone_election()
             self.send(candidate, "vote", term=term)
 
     def on_vote(self, message, term):
-        if self.is_current(term) and not self.leader:
+        # A candidate that was restarted has lost its count, and does not continue its campaign.
+        if self.is_current(term) and not self.leader and (self.votes or message["src"] == self.name):
             self.votes.add(message["src"])
             if self.is_majority(len(self.votes)):
                 print(f"leads in term {term}", file=sys.stderr)
                 self.leader = self.name
                 self.next = {peer: len(self.log) for peer in self.peers}
                 self.matched = {peer: 0 for peer in self.peers}
-                # Entries of earlier terms are committed only by one of this term.
-                self.append(None)
+                self.begin_term()
 
-    # The log
+    def begin_term(self):
+        # Entries of earlier terms are committed only together with an entry of this term.
+        self.append(None)
+
+    # Log replication
 
     def append(self, request):
-        self.log.append({"term": self.term, "request": request})
+        self.replace_log_from(len(self.log), [{"term": self.term, "request": request}])
         self.replicate()
         self.commit_if_replicated(len(self.log) - 1)
 
@@ -91,35 +114,48 @@ class Raft(Node):
             self.leader = message["src"]
             self.postpone_election()
         if term < self.term or first > len(self.log) or self.log[first - 1]["term"] != term_before:
-            return self.send(message["src"], "refused", term=self.term, committed=self.committed)
-        for index, entry in enumerate(entries, first):
-            if index == len(self.log) or self.log[index]["term"] != entry["term"]:
-                self.log[index:] = [entry]
+            return self.send(message["src"], "rejected", term=self.term, retry_from=self.retry_from(first))
+        self.merge(first, entries)
         last = first + len(entries) - 1
         self.commit(min(committed, last))
         self.send(self.leader, "appended", term=term, last=last)
 
-    def on_refused(self, message, term, committed):
+    def retry_from(self, first):
+        """Returns the index that the leader should try next. It skips a whole term that conflicts."""
+        if first > len(self.log):
+            return len(self.log)
+        index = first - 1
+        while index > self.committed + 1 and self.log[index - 1]["term"] == self.log[index]["term"]:
+            index -= 1
+        return index
+
+    def merge(self, first, entries):
+        # Only a conflict removes entries, because this message may be older than the log.
+        for index, entry in enumerate(entries, first):
+            if index == len(self.log) or self.log[index]["term"] != entry["term"]:
+                return self.replace_log_from(index, entries[index - first:])
+
+    def on_rejected(self, message, term, retry_from):
         if self.is_current(term) and self.leads():
-            self.next[message["src"]] = min(committed + 1, len(self.log))
+            self.next[message["src"]] = max(1, min(retry_from, self.next[message["src"]]))
 
     def on_appended(self, message, term, last):
         if self.is_current(term) and self.leads():
             self.matched[message["src"]] = max(last, self.matched[message["src"]])
             self.commit_if_replicated(last)
 
+    def is_replicated(self, index):
+        return self.is_majority(1 + sum(matched >= index for matched in self.matched.values()))
+
     def commit_if_replicated(self, index):
-        copies = 1 + sum(matched >= index for matched in self.matched.values())
-        if self.is_majority(copies) and self.log[index]["term"] == self.term:
+        if self.is_replicated(index) and self.log[index]["term"] == self.term:
             self.commit(index)
 
     def commit(self, index):
         while self.committed < index:
             self.committed += 1
             if request := self.log[self.committed]["request"]:
-                answer = self.apply(request["body"])
-                if self.leads():
-                    self.reply(request, **answer)
+                self.respond(request, self.apply(request["body"]))
 
     # Clients
 
@@ -132,6 +168,10 @@ class Raft(Node):
             self.reply(message, "error", code=11, text="there is no leader")
 
     on_read = on_write = on_cas = on_request
+
+    def respond(self, request, response):
+        if self.leads():
+            self.reply(request, **response)
 
     def apply(self, body):
         key = body["key"]
@@ -149,4 +189,4 @@ class Raft(Node):
 
 
 if __name__ == "__main__":
-    Raft().run()
+    Raft(*sys.argv[1:]).run()

@@ -109,6 +109,7 @@ async fn run_all(
         let (nodes, mut settings) = (comparison.nodes, comparison.settings);
         let pace = entrant.system.pace();
         settings.timeout = pace.timeout.unwrap_or(settings.timeout);
+        settings.clients_per_node = pace.clients_per_node.unwrap_or(settings.clients_per_node);
         // Nodes that never agree are convicted only by views after their bound.
         let convergence = pace.convergence.unwrap_or_default();
         settings.agree_within = settings.agree_within.max(convergence + Duration::from_secs(2));
@@ -194,6 +195,6 @@ fn write_history(out: &Path, run: &FinishedRun, set: &RunSet, systems: &[String]
     // If the history cannot be read as calls, the analysis reports an unknown verdict.
     let Ok(calls) = own::calls(&run.events) else { return Ok(()) };
     let path = dir.join("history.edn");
-    fs::write(&path, export::edn_of_many(&export::registers(&calls.names)))
+    fs::write(&path, export::edn_of_many(&export::all_registers(&calls.names, &calls.registers)))
         .map_err(|error| CompareError::Unwritable { path, error })
 }

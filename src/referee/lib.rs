@@ -71,11 +71,13 @@ pub use crate::run::faults::active::BrokenLinks;
 pub use crate::run::faults::kinds::{FaultKind, FaultKinds};
 pub use crate::run::faults::plan::FaultPlan;
 pub use crate::run::faults::schedule::Schedule;
+pub use crate::run::faults::stress::FaultChoice;
 pub use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 pub use crate::run::history::{
     Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState, Header, HistoryEvent, JoinResult,
     KeepAliveResult, MembersResult, Operation, Process, RegisterResult, Side, View, WhereisResult,
 };
+pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{
     Abilities, Completion, CorruptionOutcome, Pace, Promises, Reach, Running, StartFailure, System, SystemClient,
@@ -89,7 +91,7 @@ pub use crate::systems::process::shell_word;
 pub use crate::systems::{TestEnvironment, decides, system_named, system_names};
 
 pub mod export {
-    pub use crate::formats::export::{edn, edn_of_many, log, registers};
+    pub use crate::formats::export::{all_registers, edn, edn_of_many, log, registers};
 }
 
 /// For this project's tests and benchmarks. Anything here may change in any release.

@@ -267,7 +267,10 @@ fn without_result(operation: &Operation) -> Operation {
         Operation::Whereis { result, .. } => *result = None,
         Operation::Join { result, .. } => *result = None,
         Operation::Members { result, .. } => *result = None,
-        Operation::GuardedWrite { .. }
+        Operation::Read { result, .. } => *result = None,
+        Operation::Cas { result, .. } => *result = None,
+        Operation::Write { .. }
+        | Operation::GuardedWrite { .. }
         | Operation::Watched(_)
         | Operation::Fault(_)
         | Operation::Probe { .. }

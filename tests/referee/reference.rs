@@ -347,6 +347,9 @@ impl Table {
             | Operation::Stall { .. }
             | Operation::End
             | Operation::View(_)
+            | Operation::Read { .. }
+            | Operation::Write { .. }
+            | Operation::Cas { .. }
             | Operation::Conflicts { .. } => return None,
         }
         Some(operation)

@@ -13,9 +13,9 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    CompareError, Comparison, Entrant, Fact, FaultKind, FaultKinds, FaultPlan, JudgedRuns, Pace, RunnerError, Schedule,
-    Settings, TestEnvironment, Verdict, WARNING, compare, decides, is_in_memory, judge, leftovers, machine_facts,
-    network, plural, shell_word, system_named, terminal_table, write_report,
+    CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind, FaultKinds, FaultPlan, JudgedRuns, Pace,
+    RunnerError, Schedule, Settings, TestEnvironment, Verdict, WARNING, compare, decides, is_in_memory, judge,
+    leftovers, machine_facts, network, plural, shell_word, system_named, terminal_table, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -39,14 +39,14 @@ pub struct CompareArgs {
     /// Nodes of each system
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=15))]
     pub nodes: u16,
-    /// How long each system runs [default: 20, or as long as the slowest system needs]
+    /// How long each system runs [default: 20, or as long as the faults and the slowest system need]
     #[arg(long, value_name = "N", value_parser = number::<u64>(8..=600))]
     pub seconds_per_system: Option<u64>,
     /// Repeat the workload and faults of the run that had this seed [default: random]
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
-    #[arg(long, value_name = "LIST", default_value = "halves", help = faults_help())]
-    pub faults: FaultKinds,
+    #[arg(long, value_name = "LIST", help = faults_help())]
+    pub faults: Option<FaultChoice>,
     /// Repeat the exact faults of another run, from its schedule.json
     #[arg(long, value_name = "FILE", conflicts_with_all = ["faults", "seed", "nodes", "seconds_per_system"])]
     pub schedule: Option<PathBuf>,
@@ -54,8 +54,8 @@ pub struct CompareArgs {
     /// network namespaces; Linux, root)
     #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
     pub net: Net,
-    /// Calls per second to each system, all clients together [default: 200, or 20 beside a node for
-    /// Maelstrom]
+    /// Calls per second to each system, all clients together [default: 200, or up to 100 for
+    /// maelstrom:COMMAND, or 20 beside maelstrom-broadcast:COMMAND]
     #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
     pub rate: Option<u32>,
     /// The directory for the results; on a real disk [default: quorate-runs/TIME-SEED]
@@ -68,7 +68,10 @@ pub struct CompareArgs {
 
 fn faults_help() -> String {
     let kinds = FaultKind::ALL.map(FaultKind::as_str).join(", ");
-    format!("Kinds of fault that take turns, separated by commas, or none: {kinds}")
+    format!(
+        "Kinds of fault that take turns, separated by commas, or none: {kinds}. Or stress: many short faults that \
+         look for bugs in consensus [default: halves, or stress beside maelstrom:COMMAND]"
+    )
 }
 
 /// The way in which links are cut.
@@ -138,12 +141,13 @@ fn run_in(
     started: Timestamp,
 ) -> anyhow::Result<Exit> {
     let rate = rate(args.rate, slowest(&entrants));
+    let command = command(args, &plan, &fault_choice(args, &entrants), rate);
     let comparison = Comparison {
         entrants,
         skipped: Vec::new(),
         settings: Settings { rate, ..Settings::default() },
         out: out.to_owned(),
-        command: command(args, &plan, rate),
+        command,
         started_at: started.to_string(),
         facts: facts(out, args.net)?,
         nodes: plan.nodes,
@@ -217,11 +221,28 @@ fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
         return Ok(schedule.into());
     }
     let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    check_faults(systems, &args.faults.0, args.net)?;
-    let pace = slowest(systems);
-    let needed = FaultPlan::seconds_for(&args.faults, pace.fault_ms());
-    let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
-    FaultPlan::with_long_faults(&args.faults, seconds, usize::from(args.nodes), seed, pace.fault_ms())
+    let choice = fault_choice(args, systems);
+    check_faults(systems, choice.required_kinds(), args.net)?;
+    let nodes = usize::from(args.nodes);
+    let fault_ms = slowest(systems).fault_ms();
+    match choice {
+        FaultChoice::Turns(kinds) => {
+            let needed = FaultPlan::seconds_for(&kinds, fault_ms);
+            let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
+            FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms)
+        }
+        FaultChoice::Stress => {
+            let is_supported = |kind| check_faults(systems, &[kind], args.net).is_ok();
+            FaultPlan::stress(args.seconds_per_system, nodes, seed, fault_ms, &is_supported)
+        }
+    }
+}
+
+/// Returns the user's choice of faults, or else the first default of a system that suits them all.
+fn fault_choice(args: &CompareArgs, systems: &[Entrant]) -> FaultChoice {
+    let mut defaults = systems.iter().filter_map(|entrant| entrant.system.default_faults());
+    let suitable = defaults.find(|choice| check_faults(systems, choice.required_kinds(), args.net).is_ok());
+    args.faults.clone().or(suitable).unwrap_or_else(|| FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves])))
 }
 
 /// Returns the systems only to ask what they can do, or what is wrong with one of them.
@@ -297,15 +318,14 @@ fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, S
     Ok(entrants)
 }
 
-fn command(args: &CompareArgs, plan: &FaultPlan, rate: u32) -> String {
+fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32) -> String {
     let (systems, seed) = (shell_word(&args.systems.join(",")), plan.seed);
     let faults = match &args.schedule {
         Some(path) => format!("--schedule {}", path.display()),
         None => format!(
-            "--nodes {} --seconds-per-system {} --seed {seed} --faults {}",
+            "--nodes {} --seconds-per-system {} --seed {seed} --faults {choice}",
             args.nodes,
             plan.length_ms / 1_000,
-            args.faults
         ),
     };
     format!("quorate compare --systems {systems} {faults} --net {} --rate {rate}", args.net.as_str())

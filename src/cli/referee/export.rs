@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use quorate_referee::{History, HistoryModel, export, read_history};
+use quorate_referee::{History, export, read_history};
 
 use crate::cli::Exit;
 
@@ -36,15 +36,15 @@ enum ExportFormat {
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     let shown = args.history.display();
     let text = fs::read_to_string(&args.history).with_context(|| format!("cannot read {shown}"))?;
-    let recorded =
-        read_history(&text, Some(HistoryModel::Names)).with_context(|| format!("{shown} is no history of names"))?;
-    let names = match recorded {
-        History::Own { names, .. } => names,
+    let recorded = read_history(&text, None).with_context(|| format!("{shown} is no history of names"))?;
+    let (registers, noun) = match recorded {
+        History::Own { names, registers, .. } => {
+            (export::all_registers(&names, &registers), if registers.is_empty() { "name" } else { "key" })
+        }
         History::Incomplete(error) => bail!("{shown}: {error}"),
         History::Jepsen(_) => bail!("{shown} is no history of names"),
     };
     fs::create_dir_all(&args.out).with_context(|| format!("cannot make {}", args.out.display()))?;
-    let registers = export::registers(&names);
     for (name, calls) in &registers {
         let (text, ending) = match args.form {
             ExportFormat::Edn => (export::edn(calls), "edn"),
@@ -53,6 +53,6 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
         let path = args.out.join(format!("{}.{ending}", utf8_percent_encode(name, ESCAPED)));
         fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    println!("{} in {}", quorate_referee::plural(registers.len(), "name"), args.out.display());
+    println!("{} in {}", quorate_referee::plural(registers.len(), noun), args.out.display());
     Ok(Exit::Yes)
 }

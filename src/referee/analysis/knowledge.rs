@@ -231,6 +231,13 @@ impl<'t> Knowledge<'t> {
         due.collect()
     }
 
+    /// Returns the time from which a node has to stand by its own response. In a system that is
+    /// only eventually consistent, the node gets as much time as its peers.
+    fn binding_from(&self, responded: u64, basis: Basis) -> KnownSince {
+        let is_delayed = self.timeline.run.promises.is_only_eventual();
+        KnownSince { at: if is_delayed { self.propagation.settled(responded) } else { responded }, basis }
+    }
+
     /// Notes the grants that a viewpoint has shown. Returns whether that was news.
     fn learn_from_holders(&mut self) -> bool {
         let (entry, mut is_news) = (self.entry, false);
@@ -243,11 +250,8 @@ impl<'t> Knowledge<'t> {
             };
             let standing: Vec<usize> = self.candidates[at].iter().copied().filter(may_stand).collect();
             if let [grant] = standing[..] {
-                is_news |= note(
-                    &mut self.known[grant],
-                    viewpoint,
-                    KnownSince { at: look.to, basis: Basis::Sighting(at, look) },
-                );
+                let since = self.binding_from(look.to, Basis::Sighting(at, look));
+                is_news |= note(&mut self.known[grant], viewpoint, since);
             }
         }
         is_news
@@ -267,11 +271,8 @@ impl<'t> Knowledge<'t> {
                     _ => self.known[grant].get(&viewpoint).and_then(|known| self.proof_of_end(grant, at, known.at)),
                 };
                 if let Some(look) = look {
-                    is_news |= note(
-                        &mut self.gone[grant],
-                        viewpoint,
-                        KnownSince { at: look.to, basis: Basis::Sighting(at, look) },
-                    );
+                    let since = self.binding_from(look.to, Basis::Sighting(at, look));
+                    is_news |= note(&mut self.gone[grant], viewpoint, since);
                 }
             }
         }
@@ -306,7 +307,7 @@ impl<'t> Knowledge<'t> {
                 if self.is_gone(grant, viewpoint, end.span.to) || !self.certainly_ends(end, viewpoint, grant) {
                     continue;
                 }
-                let answer = KnownSince { at: end.span.to, basis: Basis::Answer(end.call) };
+                let answer = self.binding_from(end.span.to, Basis::Answer(end.call));
                 for (viewpoint, since) in
                     self.spread(end.node, end.span.to, end.call).into_iter().chain([(viewpoint, answer)])
                 {

@@ -9,6 +9,7 @@ use super::ops::ClientOp;
 use super::timeline::Timeline;
 use crate::checker::groups::{self, GroupCall};
 use crate::checker::names::{self, NameCall};
+use crate::checker::registers::{self, KeyedRegisterCall};
 use crate::checker::{Budget, CheckResult, Counterexample};
 use crate::formats::own;
 use crate::run::history::Operation;
@@ -22,6 +23,7 @@ const STEPS_MAX: u64 = 3_000_000;
 pub enum Scope {
     Names,
     Groups,
+    Registers,
     /// Names and groups, by the results of writes alone.
     Writes,
 }
@@ -46,13 +48,19 @@ pub fn check(timeline: &Timeline, scope: Scope) -> Vec<(String, KeyResult)> {
         Err(misplaced) => return vec![("the history".to_owned(), KeyResult::Unknown(misplaced.to_string()))],
     };
     let mut results = Vec::new();
-    if scope != Scope::Groups {
+    if matches!(scope, Scope::Names | Scope::Writes) {
         let of_keys = by_key(timeline, scope, &calls.names, &calls.name_events, |call: &NameCall| &call.name);
         results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, names::check))));
     }
-    if scope != Scope::Names {
+    if matches!(scope, Scope::Groups | Scope::Writes) {
         let of_keys = by_key(timeline, scope, &calls.groups, &calls.group_events, |call: &GroupCall| &call.group);
         results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, groups::check))));
+    }
+    if scope == Scope::Registers {
+        let of_keys =
+            by_key(timeline, scope, &calls.registers, &calls.register_events, |call: &KeyedRegisterCall| &call.key);
+        results
+            .par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, registers::check))));
     }
     results
 }

@@ -10,6 +10,7 @@ use crate::run::history::{
     ANSWER_DROPPED, CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
     Process, RegisterResult, Side,
 };
+use crate::run::registers::{CasResult, ReadResult};
 
 /// Call of a client, from its invocation to its result.
 #[derive(Clone, Copy, Debug)]
@@ -155,6 +156,8 @@ impl<'a> ClientOp<'a> {
                 Operation::Register { result, .. } => matches!(result, None | Some(RegisterResult::Granted { .. })),
                 Operation::Join { result, .. } => result.as_ref().is_none_or(|joined| joined.new && !joined.no_lease),
                 Operation::Unregister { result, .. } | Operation::Leave { result, .. } => ended(result),
+                Operation::Write { .. } => true,
+                Operation::Cas { result, .. } => *result != Some(CasResult::Mismatch),
                 // Grants that end with a lease are counted one by one.
                 _ => false,
             }
@@ -197,6 +200,23 @@ impl<'a> ClientOp<'a> {
                     None => String::new(),
                 };
                 format!("join {group} as {member}{}{result}", under(lease))
+            }
+            Operation::Read { key, result } => match result {
+                Some(ReadResult::Value(value)) => format!("read {}: {value}", key.label()),
+                Some(ReadResult::Missing) => format!("read {}: does not exist", key.label()),
+                None => format!("read {}", key.label()),
+            },
+            Operation::Write { key, value } => {
+                let result = if self.outcome == OpOutcome::Ok { ": ok" } else { "" };
+                format!("write {value} to {}{result}", key.label())
+            }
+            Operation::Cas { key, from, to, result } => {
+                let result = match result {
+                    Some(CasResult::Swapped) => ": ok",
+                    Some(CasResult::Mismatch) => ": precondition failed",
+                    None => "",
+                };
+                format!("cas {} from {from} to {to}{result}", key.label())
             }
             Operation::CreateLease { lease, ttl_ms, result } => {
                 let result = match result {
@@ -285,6 +305,9 @@ pub fn event_word(operation: &Operation) -> &'static str {
         Operation::Join { .. } => "join",
         Operation::Leave { .. } => "leave",
         Operation::Members { .. } => "members",
+        Operation::Read { .. } => "read",
+        Operation::Write { .. } => "write",
+        Operation::Cas { .. } => "cas",
         Operation::CreateLease { .. } => "create-lease",
         Operation::KeepAlive { .. } => "keep-alive",
         Operation::Revoke { .. } => "revoke",

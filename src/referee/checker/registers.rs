@@ -1,4 +1,4 @@
-//! Registers and locks: the objects of histories that other tools recorded.
+//! Registers and locks: the objects of `lin-kv`, and of histories that other tools recorded.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -7,6 +7,19 @@ use std::sync::Arc;
 use super::hash::FastHash;
 use super::history::Call;
 use super::spec::Spec;
+use super::{Budget, CheckResult, check_keys};
+
+/// An operation on one of several registers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyedRegisterCall {
+    pub key: String,
+    pub call: Call<RegisterOp, RegisterRet>,
+}
+
+/// Checks each register separately. All of them begin as nil.
+pub fn check(history: &[KeyedRegisterCall], budget: &Budget) -> CheckResult {
+    check_keys(history, |keyed| (&keyed.key, &keyed.call), |_, calls| RegisterSpec::naming_all_values(calls), budget)
+}
 
 /// Value of a register, as histories write it.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -84,6 +97,18 @@ impl RegisterSpec {
             }
         }
         Self { seen, initial: vec![Value::Nil] }
+    }
+
+    /// Creates the same specification with a state for each written value, so that a counterexample
+    /// can name the value. The search is slower, which does not matter for short histories.
+    fn naming_all_values(calls: &[&Call<RegisterOp, RegisterRet>]) -> Self {
+        let mut spec = Self::of(calls).beginning_with(vec![Value::Nil]);
+        for call in calls {
+            if let RegisterOp::Write(value) | RegisterOp::Cas(_, value) = &call.op {
+                spec.seen.insert(value.clone());
+            }
+        }
+        spec
     }
 
     /// Lets the register begin with any one of these values.

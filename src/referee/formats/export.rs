@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use crate::checker::Call;
 use crate::checker::names::{NameCall, NameOp, NameRet};
-use crate::checker::registers::{RegisterOp, RegisterRet, Value};
+use crate::checker::registers::{KeyedRegisterCall, RegisterOp, RegisterRet, Value};
 use crate::checker::token::TokenValue;
 
 type NameHistory<'a> = [&'a Call<NameOp, NameRet>];
@@ -30,6 +30,15 @@ pub fn registers(calls: &[NameCall]) -> BTreeMap<String, Vec<RegisterCall>> {
         names.entry(name).or_default().push(call);
     }
     names.into_iter().map(|(name, calls)| (name.clone(), register(&calls))).collect()
+}
+
+/// Returns the registers that stand for names, together with those of `lin-kv`.
+pub fn all_registers(names: &[NameCall], plain: &[KeyedRegisterCall]) -> BTreeMap<String, Vec<RegisterCall>> {
+    let mut all = registers(names);
+    for KeyedRegisterCall { key, call } in plain {
+        all.entry(key.clone()).or_default().push(call.clone());
+    }
+    all
 }
 
 /// Returns the calls about a name as calls of a register that begins as nil. They are in the order

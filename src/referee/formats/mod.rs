@@ -18,6 +18,7 @@ pub use jepsen::{InitialValue, JepsenHistory};
 
 use super::checker::groups::GroupCall;
 use super::checker::names::NameCall;
+use super::checker::registers::KeyedRegisterCall;
 use super::checker::{self, Budget, CheckResult};
 
 /// Kind of object that a history is about.
@@ -102,6 +103,7 @@ pub enum History {
     Own {
         names: Vec<NameCall>,
         groups: Vec<GroupCall>,
+        registers: Vec<KeyedRegisterCall>,
     },
     Jepsen(JepsenHistory),
     /// History with a line that could not be used. Its result is unknown.
@@ -136,10 +138,11 @@ impl History {
     /// Keeps only the calls about one name, group or key. Returns false if there are none.
     pub fn only(&mut self, key: &str) -> bool {
         match self {
-            History::Own { names, groups } => {
+            History::Own { names, groups, registers } => {
                 names.retain(|call| call.name == key);
                 groups.retain(|call| call.group == key);
-                !names.is_empty() || !groups.is_empty()
+                registers.retain(|call| call.key == key || call.key.strip_prefix("key ") == Some(key));
+                !names.is_empty() || !groups.is_empty() || !registers.is_empty()
             }
             History::Jepsen(history) => history.only(key),
             History::Incomplete(_) => true,
@@ -158,15 +161,19 @@ impl History {
     /// Checks whether the history is linearizable. Without an answered call the result is unknown.
     pub fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
         match self {
-            History::Own { names, groups } => {
-                let mut completions =
-                    names.iter().map(|named| named.call.complete).chain(groups.iter().map(|named| named.call.complete));
+            History::Own { names, groups, registers } => {
+                let mut completions = names
+                    .iter()
+                    .map(|named| named.call.complete)
+                    .chain(groups.iter().map(|named| named.call.complete))
+                    .chain(registers.iter().map(|keyed| keyed.call.complete));
                 if completions.all(|complete| complete.is_none()) {
                     return CheckResult::Unknown("no call was answered, so nothing was checked".to_owned()).into();
                 }
                 let names = (!names.is_empty()).then(|| checker::names::check(names, budget));
                 let groups = (!groups.is_empty()).then(|| checker::groups::check(groups, budget));
-                checker::worst(names.into_iter().chain(groups)).into()
+                let registers = (!registers.is_empty()).then(|| checker::registers::check(registers, budget));
+                checker::worst(names.into_iter().chain(groups).chain(registers)).into()
             }
             History::Jepsen(history) => history.check(initial, budget),
             History::Incomplete(error) => CheckResult::Unknown(error.to_string()).into(),

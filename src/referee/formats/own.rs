@@ -11,23 +11,23 @@ use super::{FormatError, History, HistoryModel};
 use crate::checker::Call;
 use crate::checker::groups::{GroupCall, GroupOp, GroupRet};
 use crate::checker::names::{NameCall, NameOp, NameRet};
+use crate::checker::registers::{KeyedRegisterCall, RegisterOp, RegisterRet, Value};
 use crate::checker::token::TokenValue;
 use crate::run::history::{
     EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process, RegisterResult,
     WhereisResult,
 };
 use crate::run::leases::{self, LeaseHistory};
+use crate::run::registers::{CasResult, ReadResult};
 
 /// Reads a file: the header, then one event on each line.
 pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
-    let (names, groups) = match model {
-        None => (true, true),
-        Some(HistoryModel::Names) => (true, false),
-        Some(HistoryModel::Groups) => (false, true),
-        Some(other) => {
-            return Err(FormatError::new(1, format!("an ndjson history is about names and groups, not {other}")));
-        }
-    };
+    let known = [HistoryModel::Names, HistoryModel::Groups, HistoryModel::CasRegister];
+    if let Some(other) = model.filter(|model| !known.contains(model)) {
+        let message = format!("an ndjson history is about names, groups or cas-register, not {other}");
+        return Err(FormatError::new(1, message));
+    }
+    let [names, groups, registers] = known.map(|known| model.is_none_or(|model| model == known));
     let calls = events(text).and_then(|events| {
         // It stands for bytes that were not UTF-8, which may have made two names one.
         if let Some(at) = text.find(char::REPLACEMENT_CHARACTER) {
@@ -42,6 +42,7 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, F
         Ok(calls) => Ok(History::Own {
             names: if names { calls.names } else { Vec::new() },
             groups: if groups { calls.groups } else { Vec::new() },
+            registers: if registers { calls.registers } else { Vec::new() },
         }),
         // Only the first line shows that the file is a history.
         Err(error) if error.line == 1 => Err(error),
@@ -67,15 +68,18 @@ pub fn events(text: &str) -> Result<Vec<HistoryEvent>, FormatError> {
     Ok(events)
 }
 
-/// Calls of a run, by names and groups.
+/// Calls of a run, by names, groups and registers.
 #[derive(Clone, Debug, Default)]
 pub struct ClientCalls {
     pub names: Vec<NameCall>,
     pub groups: Vec<GroupCall>,
+    pub registers: Vec<KeyedRegisterCall>,
     /// Index of the invocation event of each call in `names`.
     pub name_events: Vec<usize>,
     /// Index of the invocation event of each call in `groups`.
     pub group_events: Vec<usize>,
+    /// Index of the invocation event of each call in `registers`.
+    pub register_events: Vec<usize>,
 }
 
 /// Event that cannot come at its place.
@@ -124,6 +128,16 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
         if is_of_lease(&event.operation) || says_nothing(&event.operation, answer) {
             continue;
         }
+        if let Some((op, _)) = register_step(&event.operation) {
+            let result = answer.map(|answer| match register_step(answer) {
+                Some((same, Some(result))) if same == op && answer.key() == event.operation.key() => Ok(result),
+                _ => Err(misplaced("the response does not belong to the request")),
+            });
+            let call = Call { process, op, invoke: index as u64, complete: answered_at, result: result.transpose()? };
+            calls.registers.push(KeyedRegisterCall { key: event.operation.key().as_str().to_owned(), call });
+            calls.register_events.push(index);
+            continue;
+        }
         let result = answer
             .map(|answer| ret(&event.operation, answer).ok_or_else(|| misplaced("the answer is not one to the call")));
         match (op(answer.unwrap_or(&event.operation)), result.transpose()?) {
@@ -152,6 +166,28 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
     }
     add_lease_ends(events, &mut calls);
     Ok(calls)
+}
+
+/// Returns an operation on a register, with the result that it has in a response.
+fn register_step(operation: &Operation) -> Option<(RegisterOp, Option<RegisterRet>)> {
+    match *operation {
+        Operation::Read { result, .. } => {
+            let value = result.map(|result| match result {
+                ReadResult::Value(value) => Value::Int(value),
+                ReadResult::Missing => Value::Nil,
+            });
+            Some((RegisterOp::Read, value.map(RegisterRet::Read)))
+        }
+        Operation::Write { value, .. } => Some((RegisterOp::Write(Value::Int(value)), Some(RegisterRet::Done))),
+        Operation::Cas { from, to, result, .. } => {
+            let result = result.map(|result| match result {
+                CasResult::Swapped => RegisterRet::Done,
+                CasResult::Mismatch => RegisterRet::Mismatch,
+            });
+            Some((RegisterOp::Cas(Value::Int(from), Value::Int(to)), result))
+        }
+        _ => None,
+    }
 }
 
 fn is_of_lease(operation: &Operation) -> bool {
@@ -205,7 +241,10 @@ fn op(operation: &Operation) -> Option<Op> {
             Op::Group(group.clone(), GroupOp::Leave { member: Arc::from(&**member), token: token(of) })
         }
         Operation::Members { group, .. } => Op::Group(group.clone(), GroupOp::Members),
-        Operation::CreateLease { .. }
+        Operation::Read { .. }
+        | Operation::Write { .. }
+        | Operation::Cas { .. }
+        | Operation::CreateLease { .. }
         | Operation::KeepAlive { .. }
         | Operation::Revoke { .. }
         | Operation::GuardedWrite { .. }

@@ -10,7 +10,7 @@ pub const PROMISE: Promise = Promise {
     title: "No read is stale",
     rule: "A read never shows what a write had replaced whose acknowledgement came before the read began.",
     case: ("read", "reads"),
-    applies: |_| true,
+    applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.linearizable,
     judge,
 };

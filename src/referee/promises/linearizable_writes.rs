@@ -10,7 +10,7 @@ pub const PROMISE: Promise = Promise {
     title: "Writes are linearizable",
     rule: "One machine that takes one call at a time could have given the answers to all writes. Reads may lag behind.",
     case: ("name or group", "names and groups"),
-    applies: |_| true,
+    applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.one_order,
     judge,
 };

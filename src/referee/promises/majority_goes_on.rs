@@ -14,7 +14,7 @@ use crate::run::history::{ANSWER_DROPPED, Side};
 pub const PROMISE: Promise = Promise {
     id: "majority-goes-on",
     title: "The large side goes on",
-    rule: "From one election after a fault begins, at least half of the servers on the large side acknowledge at least half of their writes.",
+    rule: "From one election after a fault begins, at least half of the servers on the large side acknowledge at least half of their writes. Among Maelstrom nodes, which need not forward requests, one acknowledged write in the second half of the fault is enough.",
     case: ("fault", "faults"),
     applies: |run| run.promises.majority,
     promised: |promises| promises.majority,
@@ -52,7 +52,12 @@ fn judge(timeline: &Timeline) -> Judgement {
         let (ok, all) = (by_node.values().map(|(ok, _)| ok).sum::<usize>(), writes.len());
         (acked, tried) = (acked + ok, tried + all);
         let going_on = by_node.values().filter(|(ok, all)| ok * 2 >= *all).count();
-        judgement.add((going_on * 2 < by_node.len()).then(|| {
+        let has_stopped = if timeline.run.promises.leader_only {
+            ok == 0 && !acknowledges_in_second_half(timeline, span)
+        } else {
+            going_on * 2 < by_node.len()
+        };
+        judgement.add(has_stopped.then(|| {
             let (kind, from) = (&fault.kind, seconds(span.from));
             let bound = ms(election) / 1e3;
             let text = format!(
@@ -76,6 +81,14 @@ fn judge(timeline: &Timeline) -> Judgement {
         }
     }
     judgement
+}
+
+/// Returns true if the majority acknowledged a write in the second half of a fault. If only the
+/// leader serves, the few writes after the time for an election may all have gone to followers.
+fn acknowledges_in_second_half(timeline: &Timeline, in_force: Span) -> bool {
+    let mut writes = timeline.ops.iter().filter(|op| op.side == Some(Side::Majority) && op.writes());
+    let middle = in_force.from.midpoint(in_force.to);
+    writes.any(|op| op.invoked >= middle && op.acked().is_some_and(|acked| acked <= in_force.to))
 }
 
 /// Returns whether the call is a write on the large side while the fault was in force, after the

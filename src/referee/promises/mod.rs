@@ -41,6 +41,7 @@ macro_rules! promises {
 promises! {
     linearizable_names,
     linearizable_groups,
+    linearizable_registers,
     linearizable_writes,
     fresh_reads,
     one_owner,

@@ -17,18 +17,19 @@ use super::{ALL, Promise, Verdict};
 use crate::analysis::faults::Span;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
-use crate::run::finished::{FinishedRun, RunSet};
+use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process, Side, View};
 use crate::saved::{read_runs, renumber};
 
 pub const MS: u64 = 1_000_000;
 pub const SECOND: u64 = 1_000 * MS;
 
-static RUNS: LazyLock<RunSet> = LazyLock::new(|| {
-    let ours = || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/runs");
-    read_runs(&std::env::var_os("QUORATE_RUN").map_or_else(ours, PathBuf::from)).unwrap()
+static RUNS: LazyLock<Vec<FinishedRun>> = LazyLock::new(|| {
+    let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests");
+    let registries = std::env::var_os("QUORATE_RUN").map_or_else(|| tests.join("runs"), PathBuf::from);
+    [registries, tests.join("referee/lin_kv_run")].iter().flat_map(|dir| read_runs(dir).unwrap().runs).collect()
 });
-static TIMELINES: LazyLock<Vec<Timeline>> = LazyLock::new(|| RUNS.runs.iter().map(Timeline::of).collect());
+static TIMELINES: LazyLock<Vec<Timeline>> = LazyLock::new(|| RUNS.iter().map(Timeline::of).collect());
 
 /// Changes a history, given its unchanged timeline. Returns the key that the change is about, or
 /// none if the history has no place for it.
@@ -192,7 +193,7 @@ fn with_events(run: &FinishedRun, events: Vec<HistoryEvent>) -> FinishedRun {
 
 #[test]
 fn no_promise_holds_in_a_history_without_events() {
-    for run in &RUNS.runs {
+    for run in RUNS.iter() {
         let empty = with_events(run, Vec::new());
         for judged in super::judge_all(&Timeline::of(&empty)) {
             assert_eq!((judged.verdict, judged.cases), (Verdict::Unknown, 0), "{}", judged.id);

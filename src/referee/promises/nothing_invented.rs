@@ -14,7 +14,7 @@ pub const PROMISE: Promise = Promise {
     rule: "Every owner and member in a view or an answer was asked for by a call that had begun and was not refused, \
            and has the token of that call. No token is given out twice.",
     case: ("shown grant", "shown grants"),
-    applies: |_| true,
+    applies: |run| run.abilities.has_entries(),
     promised: |_| true,
     judge,
 };

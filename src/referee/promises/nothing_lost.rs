@@ -19,7 +19,7 @@ pub const PROMISE: Promise = Promise {
            in views and answers. Only a call, the lease or a conflict may end that, and in Erlang a lost contact to \
            the server that made the grant. A server that was restarted has to learn anew.",
     case: ("grant", "grants"),
-    applies: |_| true,
+    applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.one_order || promises.converges,
     judge,
 };

@@ -19,7 +19,7 @@ pub const PROMISE: Promise = Promise {
            an election if that is longer.",
     case: ("server", "servers"),
     applies: |_| true,
-    promised: |promises| promises.majority || promises.available,
+    promised: |promises| (promises.majority && !promises.leader_only) || promises.available,
     judge,
 };
 

@@ -11,6 +11,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::faults::actions::ActionName;
+use super::registers::{CasResult, ReadResult, RegisterKey};
 use super::watched::WatcherEvent;
 
 /// Identity of a run. The first line of a history file begins with it.
@@ -149,6 +150,25 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<MembersResult>,
     },
+    /// Reads a register.
+    Read {
+        key: RegisterKey,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        result: Option<ReadResult>,
+    },
+    /// Creates or overwrites a register.
+    Write {
+        key: RegisterKey,
+        value: i64,
+    },
+    /// Sets a register to `to` if its value is `from`.
+    Cas {
+        key: RegisterKey,
+        from: i64,
+        to: i64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        result: Option<CasResult>,
+    },
     /// Creates a lease. The caller chooses an id that was never used.
     CreateLease {
         lease: String,
@@ -209,14 +229,15 @@ pub enum Operation {
 pub enum ObjectKey<'a> {
     Name(&'a str),
     Group(&'a str),
+    Register(&'a str),
     Other,
 }
 
 impl<'a> ObjectKey<'a> {
-    /// Returns the name or group. Empty for any other key.
+    /// Returns the name, group or register. Empty for any other key.
     pub fn as_str(self) -> &'a str {
         match self {
-            ObjectKey::Name(key) | ObjectKey::Group(key) => key,
+            ObjectKey::Name(key) | ObjectKey::Group(key) | ObjectKey::Register(key) => key,
             ObjectKey::Other => "",
         }
     }
@@ -231,6 +252,9 @@ impl Operation {
             | Operation::Whereis { name, .. } => ObjectKey::Name(name),
             Operation::Join { group, .. } | Operation::Leave { group, .. } | Operation::Members { group, .. } => {
                 ObjectKey::Group(group)
+            }
+            Operation::Read { key, .. } | Operation::Write { key, .. } | Operation::Cas { key, .. } => {
+                ObjectKey::Register(key.label())
             }
             Operation::CreateLease { .. }
             | Operation::KeepAlive { .. }
@@ -264,6 +288,7 @@ impl Operation {
         match self {
             Operation::Whereis { .. }
             | Operation::Members { .. }
+            | Operation::Read { .. }
             | Operation::Watched(_)
             | Operation::View(_)
             | Operation::Conflicts { .. }
@@ -276,6 +301,8 @@ impl Operation {
             | Operation::Unregister { .. }
             | Operation::Join { .. }
             | Operation::Leave { .. }
+            | Operation::Write { .. }
+            | Operation::Cas { .. }
             | Operation::CreateLease { .. }
             | Operation::KeepAlive { .. }
             | Operation::Revoke { .. }

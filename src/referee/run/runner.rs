@@ -10,13 +10,17 @@ use super::faults::actions::NemesisError;
 use super::faults::nemesis::{carry_out, end_all};
 use super::faults::plan::FaultPlan;
 use super::faults::schedule::Schedule;
+use super::finished::Bounds;
 use super::history::{Header, HistoryEvent, Operation};
-use super::system::{Abilities, Running, System};
+use super::system::{Abilities, Running, System, UNREAD};
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
 use super::workload::generator::Generator;
 use super::workload::{holders, observer, watchers};
+
+/// The shortest outage of a whole cluster that is worth a warning.
+const OUTAGE_SHOWN: Duration = Duration::from_secs(30);
 
 /// Record of a run, before it is analysed.
 #[derive(Clone, Debug)]
@@ -71,7 +75,7 @@ pub async fn run(
     let context = Arc::new(create_context(running, system.abilities(), plan, settings));
     let mut tasks = Tasks::default();
     let conducted = tokio::select! {
-        conducted = behaviour(&context, plan, system.abilities(), &mut tasks, &name, on_phase) => conducted,
+        conducted = behaviour(&context, plan, system, &mut tasks, on_phase) => conducted,
         why = context.running.breakdown() => Err(RunnerError::Breakdown { system: name(), why }),
         () = wait_for_stop(&mut stop) => Err(RunnerError::Interrupted),
     };
@@ -85,7 +89,7 @@ pub async fn run(
     while Arc::strong_count(&context) > 1 && aborted.elapsed() < Duration::from_secs(2) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let (schedule, mut warnings) = conducted?;
+    let Conducted { schedule, mut warnings, unread } = conducted?;
     context.recorder.nemesis(Operation::End);
     let header = Header {
         format: 1,
@@ -96,7 +100,13 @@ pub async fn run(
         schedule: schedule.hash(),
         concurrency: clients::count_clients(&context, system.abilities()) as u64,
     };
-    let facts = context.running.facts().await.map_err(|why| RunnerError::Breakdown { system: name(), why })?;
+    let mut facts = context.running.facts().await.map_err(|why| RunnerError::Breakdown { system: name(), why })?;
+    if unread > 0 {
+        facts.push((
+            UNREAD.to_owned(),
+            format!("the nodes were too slow or unavailable for {unread} of the final reads"),
+        ));
+    }
     let events = context.recorder.take();
     on_phase("stopping");
     // All tasks have ended, so nobody else holds the context.
@@ -137,14 +147,23 @@ fn create_context(running: Box<dyn Running>, abilities: Abilities, plan: &FaultP
     RunContext::new(running, settings, generator, contest, plan.seed)
 }
 
+/// The outcome of the workload and the faults, apart from the history.
+struct Conducted {
+    schedule: Schedule,
+    warnings: Vec<String>,
+    /// The number of keys that the final reads did not reach in time.
+    unread: usize,
+}
+
 async fn behaviour(
     context: &Arc<RunContext>,
     plan: &FaultPlan,
-    abilities: Abilities,
+    system: &dyn System,
     tasks: &mut Tasks,
-    name: &(dyn Fn() -> String + Sync),
     on_phase: &(dyn Fn(&str) + Sync),
-) -> Result<(Schedule, Vec<String>), RunnerError> {
+) -> Result<Conducted, RunnerError> {
+    let abilities = system.abilities();
+    let name = || system.name().to_owned();
     on_phase("calm");
     for node in context.running.nodes().into_iter().filter(|_| abilities.views) {
         tasks.observers.spawn(observer::observe_forever(context.clone(), node));
@@ -164,7 +183,14 @@ async fn behaviour(
         }
     }
     for caller in random {
-        tasks.clients.spawn(clients::make_random_calls(context.clone(), caller, plan.seed, clients, end));
+        tasks.clients.spawn(clients::make_random_calls(
+            context.clone(),
+            caller,
+            plan.seed,
+            clients,
+            abilities.registers,
+            end,
+        ));
     }
     for caller in writing {
         tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, PlannedKind::Writes, end));
@@ -191,10 +217,18 @@ async fn behaviour(
         held.groups.extend(groups);
     }
     tasks.observers.shutdown().await;
+    let outage = context.throttle().longest_outage(end);
     on_phase("settling");
+    if let Some(caller) = callers.first_mut() {
+        clients::wait_for_recovery(context, caller).await;
+    }
+    if system.promises().is_only_eventual() {
+        // Until then, the nodes may agree merely because none of them has applied the last write.
+        tokio::time::sleep(system.pace().convergence.unwrap_or(Bounds::default().confirmation)).await;
+    }
     let agreed = !abilities.views || observer::wait_for_agreement(context).await;
     on_phase("reading");
-    clients::read_everything(context, callers, &held).await;
+    let unread = clients::read_everything(context, callers, &held, system.promises().leader_only).await;
     finish.send_replace(true);
     while let Some(done) = tasks.watchers.join_next().await {
         done.map_err(|why| RunnerError::Died { system: name(), why })?;
@@ -203,11 +237,18 @@ async fn behaviour(
         return Err(RunnerError::TooLong { system: name() });
     }
     let mut warnings = Vec::new();
+    if abilities.registers && outage >= OUTAGE_SHOWN {
+        warnings.push(format!(
+            "no request succeeded for {} s in a row, so the faults in that time tested little. If the nodes are slow \
+             to catch up, try --rate 10",
+            outage.as_secs()
+        ));
+    }
     if !agreed {
         let within = context.settings.agree_within.as_secs();
         warnings.push(format!("its servers did not show the same within {within} s of the last call"));
     }
-    Ok((schedule, warnings))
+    Ok(Conducted { schedule, warnings, unread })
 }
 
 /// Returns when `stop` becomes true. Never returns if nobody can change it any more.

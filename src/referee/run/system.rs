@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
+use super::faults::stress::FaultChoice;
 use super::history::{Conflict, Operation, View};
 use super::watched::WatcherEvent;
 
@@ -60,6 +61,9 @@ pub const MODEL: &str = "teaching model";
 /// Name of facts about problems that are no broken promise. The terminal shows them too.
 pub const WARNING: &str = "the referee warns";
 
+/// Name of the fact that says which keys the final reads did not reach in time.
+pub const UNREAD: &str = "final reads";
+
 /// Name of the fact with half a sentence on what the system is.
 pub const ABOUT: &str = "about";
 
@@ -89,6 +93,10 @@ pub struct Promises {
     pub quorum_writes: bool,
     /// Nodes that are a majority and reach each other go on.
     pub majority: bool,
+    /// Limits `majority`: one node serves, and the others may reject requests instead of forwarding
+    /// them.
+    #[serde(default)]
+    pub leader_only: bool,
     /// Every node that is up answers all calls, cut off or not.
     pub available: bool,
     /// After a heal all nodes agree.
@@ -109,6 +117,7 @@ impl Promises {
         monotonic_reads: false,
         quorum_writes: false,
         majority: false,
+        leader_only: false,
         available: false,
         converges: false,
         records: false,
@@ -119,6 +128,12 @@ impl Promises {
     pub const CONSENSUS: Self = Self { one_order: true, majority: true, converges: true, ..Self::NONE };
     /// The same, with linearizable reads.
     pub const LINEARIZABLE: Self = Self { linearizable: true, ..Self::CONSENSUS };
+
+    /// Returns true if the system claims only eventual consistency. A node may then acknowledge a
+    /// write before it shows the write itself, for example because it applies writes in batches.
+    pub fn is_only_eventual(self) -> bool {
+        self.converges && !self.one_order && !self.records && !self.quorum_writes
+    }
 }
 
 /// Abilities of a system. Calls that it lacks are left out of its workload, and are blank in the
@@ -131,6 +146,9 @@ pub struct Abilities {
     pub groups: bool,
     /// Leave. Without it, each join is of a new member.
     pub leaves: bool,
+    /// Read, write and cas, instead of names and groups.
+    #[serde(default)]
+    pub registers: bool,
     /// [`Running::view`].
     pub views: bool,
     /// A node drops the entries of a node that it has lost contact to, as in Erlang.
@@ -154,6 +172,7 @@ impl Abilities {
         names: false,
         groups: false,
         leaves: false,
+        registers: false,
         views: true,
         ephemeral: false,
         tokens: false,
@@ -166,6 +185,12 @@ impl Abilities {
     pub const GROUPS: Self = Self { groups: true, leaves: true, ..Self::VIEWS };
     pub const ALL: Self =
         Self { names: true, tokens: true, leases: true, watch: true, conflicts: true, leader: true, ..Self::GROUPS };
+    pub const REGISTERS: Self = Self { registers: true, views: false, ..Self::VIEWS };
+
+    /// Returns true if the system has names or groups.
+    pub fn has_entries(self) -> bool {
+        self.names || self.groups
+    }
 }
 
 /// Times and load that suit a system, where the usual ones do not.
@@ -179,6 +204,8 @@ pub struct Pace {
     pub timeout: Option<Duration>,
     /// Calls per second, unless the user chooses a rate.
     pub rate: Option<u32>,
+    /// Clients on each node that make random requests. None: as in the settings.
+    pub clients_per_node: Option<usize>,
 }
 
 impl Pace {
@@ -189,6 +216,7 @@ impl Pace {
             convergence: self.convergence.max(other.convergence),
             timeout: self.timeout.max(other.timeout),
             rate: self.rate.into_iter().chain(other.rate).min(),
+            clients_per_node: self.clients_per_node.max(other.clients_per_node),
         }
     }
 
@@ -218,6 +246,10 @@ pub trait System: Send + Sync {
     fn abilities(&self) -> Abilities;
     fn pace(&self) -> Pace {
         Pace::default()
+    }
+    /// Returns the faults that suit the system better than `halves`, if the user chooses none.
+    fn default_faults(&self) -> Option<FaultChoice> {
+        None
     }
     /// Returns why an action is impossible, as far as that is known before the start.
     /// [`Running::cannot`] has the last word.

@@ -18,15 +18,6 @@ pub enum CallError {
 
 pub type CallResult<T> = Result<T, CallError>;
 
-impl CallError {
-    /// Returns the same error for a step that is not the change itself: whatever became of the
-    /// step, the call was not applied.
-    pub fn before_change(self) -> Self {
-        let (Self::NotApplied(why) | Self::Unknown(why)) = self;
-        Self::NotApplied(why)
-    }
-}
-
 /// Returns the result of a call as the history records it.
 pub fn completion(operation: &Operation, result: CallResult<Operation>) -> Completion {
     match result {

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_api::NodeId;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -17,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::calls::CallError;
 use super::lock;
 use super::program::{OutputLine, Program, shorten};
+use crate::run::history::MISFIT;
 
 const TIMEOUT: u64 = 0;
 pub const NOT_SUPPORTED: u64 = 10;
@@ -24,6 +24,7 @@ pub const NO_SUCH_KEY: u64 = 20;
 pub const OTHER_VALUE: u64 = 22;
 /// The codes of errors after which a call has no effect, now or later.
 const DEFINITE: [u64; 9] = [1, NOT_SUPPORTED, 11, 12, 14, NO_SUCH_KEY, 21, OTHER_VALUE, 30];
+const LIN_KV_RESPONSES: [&str; 3] = ["read_ok", "write_ok", "cas_ok"];
 /// The time in which a program has to answer a call that needs no other node.
 pub const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -53,16 +54,11 @@ impl Envelope {
     }
 
     /// Queues the message for a program. False: the program will never get it.
-    pub fn send_to(mut self, program: &Program) -> bool {
+    pub fn send_to(&mut self, program: &Program) -> bool {
         static SENT: AtomicU64 = AtomicU64::new(0);
         self.id = SENT.fetch_add(1, Ordering::Relaxed);
         program.send(serde_json::to_string(&self).expect("a message is JSON"))
     }
-}
-
-/// Returns the name of a node in messages.
-pub fn node_name(node: NodeId) -> String {
-    format!("n{node}")
 }
 
 /// Why a request has no result.
@@ -74,6 +70,10 @@ pub enum RequestError {
     TimedOut,
     #[error("the node is down")]
     NotSent,
+    /// The response is well formed, but belongs to another type of request. A Raft leader sends
+    /// such a response if it overlooks that the request's log entry was replaced.
+    #[error("{MISFIT}: the response was {0}")]
+    Mismatched(String),
     /// The answer was rejected, so the run ends.
     #[error("a wrong answer")]
     Rejected,
@@ -85,9 +85,10 @@ impl From<RequestError> for CallError {
             RequestError::NotSent => Self::NotApplied(error.to_string()),
             RequestError::Answered { code, .. } if DEFINITE.contains(&code) => Self::NotApplied(error.to_string()),
             RequestError::Answered { code: TIMEOUT, text } => Self::Unknown(format!("timed out: {text}")),
-            RequestError::Answered { .. } | RequestError::TimedOut | RequestError::Rejected => {
-                Self::Unknown(error.to_string())
-            }
+            RequestError::Answered { .. }
+            | RequestError::TimedOut
+            | RequestError::Mismatched(_)
+            | RequestError::Rejected => Self::Unknown(error.to_string()),
         }
     }
 }
@@ -103,8 +104,8 @@ pub struct PendingRequests {
 }
 
 impl PendingRequests {
-    /// Returns a new client of a node.
-    pub fn client(self: &Arc<Self>, node: NodeId, program: &Arc<Program>) -> MessageClient {
+    /// Returns a new client of the node with this name.
+    pub fn client(self: &Arc<Self>, node: String, program: &Arc<Program>) -> MessageClient {
         let name = format!("c{}", self.clients.fetch_add(1, Ordering::Relaxed));
         MessageClient { name, node, program: program.clone(), requests: self.clone() }
     }
@@ -125,7 +126,7 @@ impl PendingRequests {
 /// A client of one node. It never repeats a request.
 pub struct MessageClient {
     name: String,
-    node: NodeId,
+    node: String,
     program: Arc<Program>,
     requests: Arc<PendingRequests>,
 }
@@ -147,7 +148,7 @@ impl MessageClient {
         body["msg_id"] = id.into();
         let (sender, answer) = oneshot::channel();
         lock(&self.requests.waiting).insert(id, sender);
-        let answer = match Envelope::new(self.name.clone(), node_name(self.node), &body).send_to(&self.program) {
+        let answer = match Envelope::new(self.name.clone(), self.node.clone(), &body).send_to(&self.program) {
             true => timeout_at(deadline, answer).await.ok().and_then(Result::ok).ok_or(RequestError::TimedOut),
             false => Err(RequestError::NotSent),
         };
@@ -163,6 +164,9 @@ impl MessageClient {
             (Some(kind), _) if kind == expected => {
                 serde_path_to_error::deserialize(answer).map_err(|why| why.to_string()).and_then(check)
             }
+            (Some(kind), _) if [kind, &expected].iter().all(|kind| LIN_KV_RESPONSES.contains(kind)) => {
+                return Err(RequestError::Mismatched(kind.to_owned()));
+            }
             _ => Err(format!("its `type` has to be {expected} or error")),
         };
         read.map_err(|why| {
@@ -172,9 +176,8 @@ impl MessageClient {
     }
 
     /// Sends the first request, which tells a node its name and those of all nodes.
-    pub async fn init(&self, nodes: &[NodeId]) -> anyhow::Result<()> {
-        let names: Vec<String> = nodes.iter().copied().map(node_name).collect();
-        self.require(json!({"type": "init", "node_id": node_name(self.node), "node_ids": names})).await
+    pub async fn init(&self, names: Vec<String>) -> anyhow::Result<()> {
+        self.require(json!({"type": "init", "node_id": self.node, "node_ids": names})).await
     }
 
     /// Sends a request without which the run cannot begin.

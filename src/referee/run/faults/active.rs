@@ -72,6 +72,12 @@ impl ActiveFaults {
         self.by_id.values().cloned().collect()
     }
 
+    /// Returns true if some node is partitioned or stopped by a fault that lasts longer than this.
+    pub fn separates_for(&self, ms: u64) -> bool {
+        let mut long = self.by_id.values().filter(|fault| fault.until_ms.is_none_or(|until| until > fault.at_ms + ms));
+        long.any(|fault| !fault.action.cut().is_empty() || self.nodes.iter().any(|node| fault.action.stops(*node)))
+    }
+
     fn actions(&self) -> impl DoubleEndedIterator<Item = &FaultAction> {
         self.by_id.values().map(|fault| &fault.action)
     }

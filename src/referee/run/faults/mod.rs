@@ -5,7 +5,7 @@
 //!   families; each file has the kinds and the actions of one
 //! - [`actions`]: the list of all actions, and what every action must define
 //! - [`target`]: how a fault chooses the nodes and links that it hits
-//! - [`plan`]: which fault comes when
+//! - [`plan`]: which fault comes when; [`stress`] plans many short ones
 //! - [`nemesis`]: aims a plan at a system's leader and carries it out; [`probes`] checks the links
 //! - [`active`]: the faults that are in force now
 //! - [`schedule`]: the faults of a run as a file, from which another run can repeat them
@@ -26,6 +26,7 @@ pub mod plan;
 pub mod probes;
 pub mod process;
 pub mod schedule;
+pub mod stress;
 pub mod target;
 
 /// The imports that every family needs.

@@ -21,6 +21,13 @@ const PLANNED_PERIOD: Duration = Duration::from_millis(20);
 /// Least number of tries for a final read, and the time between them.
 pub const READ_TRIES: usize = 8;
 const READ_PAUSE: Duration = Duration::from_millis(250);
+/// Clients on each node that make the final reads. More could overload a cluster that has just
+/// recovered.
+const READERS_PER_NODE: usize = 5;
+/// A fault that lasts longer than this leaves nodes with a backlog.
+const LONG_FAULT_MS: u64 = 4_000;
+/// The time that a cluster gets to work off its backlog after the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct RunClients {
     /// Clients for random calls, spread over all nodes.
@@ -63,6 +70,7 @@ pub async fn make_random_calls(
     mut caller: ClientProcess,
     seed: u64,
     clients: usize,
+    is_throttled: bool,
     end: Duration,
 ) -> ClientProcess {
     let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ (caller.process + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -79,9 +87,22 @@ pub async fn make_random_calls(
             return caller;
         }
         sleep_until(next).await;
+        if is_throttled {
+            let is_long_fault = run.active_faults().separates_for(LONG_FAULT_MS);
+            if !chance.random_bool(run.throttle().share(is_long_fault)) {
+                continue;
+            }
+        }
+
         let operation = run.generator().next_call();
+        let sent = run.now();
         let completion = run.call(&mut caller, &operation).await;
         run.generator().learn(&operation, &completion);
+        match completion {
+            Completion::Ok(_) => run.throttle().on_success(run.now()),
+            _ if run.now() >= sent + run.settings.timeout => run.throttle().on_timeout(sent, run.now()),
+            _ => {}
+        }
     }
 }
 
@@ -137,34 +158,71 @@ pub async fn hold_names(
     (caller, names.to_vec(), groups.to_vec())
 }
 
-/// Reads every name and group once, through the core nodes, with retries. A heal may cause one
-/// more election, so they go on for as long as the nodes have to agree.
-pub async fn read_everything(run: &Arc<RunContext>, callers: Vec<ClientProcess>, held: &UsedKeys) {
+/// Waits until some node responds to a read of a register, or until the time for that is up.
+pub async fn wait_for_recovery(run: &RunContext, caller: &mut ClientProcess) {
+    let Some(read) = run.generator().register_reads().next() else { return };
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while !matches!(run.call(caller, &read).await, Completion::Ok(_)) && Instant::now() < deadline {
+        move_to_next_node(run, caller);
+        sleep(READ_PAUSE).await;
+    }
+}
+
+fn move_to_next_node(run: &RunContext, caller: &mut ClientProcess) {
+    let core = run.core();
+    caller.node = *core.iter().find(|node| **node > caller.node).or(core.first()).unwrap_or(&caller.node);
+    caller.client = run.running.client(caller.node);
+}
+
+/// Reads every key once, through the core nodes, with retries. A heal may cause one more election,
+/// so retries continue for as long as the nodes have to agree.
+///
+/// No request starts after twice that time, whatever the nodes do. Returns the number of keys that
+/// were given up for this reason. With `finds_leader`, a client moves to the next node after a
+/// failure.
+pub async fn read_everything(
+    run: &Arc<RunContext>,
+    callers: Vec<ClientProcess>,
+    held: &UsedKeys,
+    finds_leader: bool,
+) -> usize {
     let core = run.core();
     let mut shares =
         callers.into_iter().filter(|c| core.contains(&c.node)).map(|c| (c, VecDeque::new())).collect::<Vec<_>>();
+    shares.truncate(READERS_PER_NODE * core.len());
     if shares.is_empty() {
-        return;
+        return 0;
     }
     for (at, operation) in final_reads(run, held).into_iter().enumerate() {
         let share = at % shares.len();
         shares[share].1.push_back(operation);
     }
-    let (mut tasks, end) = (JoinSet::new(), Instant::now() + run.settings.agree_within);
-    for (mut caller, reads) in shares {
+
+    let retry_until = Instant::now() + run.settings.agree_within;
+    let deadline = retry_until + run.settings.agree_within;
+    let mut tasks = JoinSet::new();
+    for (mut caller, mut reads) in shares {
         let run = run.clone();
         tasks.spawn(async move {
-            for operation in reads {
-                for _ in (0..).take_while(|tries| *tries < READ_TRIES || Instant::now() < end) {
-                    match run.call(&mut caller, &operation).await {
-                        Completion::Ok(_) => break,
-                        Completion::Fail(_) | Completion::Info(_) => sleep(READ_PAUSE).await,
+            let mut failures = 0;
+            while let Some(read) = reads.front().filter(|_| Instant::now() < deadline) {
+                if !matches!(run.call(&mut caller, read).await, Completion::Ok(_)) {
+                    failures += 1;
+                    if finds_leader {
+                        move_to_next_node(&run, &mut caller);
+                    }
+                    sleep(READ_PAUSE).await;
+                    if failures < READ_TRIES || Instant::now() < retry_until {
+                        continue;
                     }
                 }
+                reads.pop_front();
+                failures = 0;
             }
+            reads.len()
         });
     }
-    tasks.join_all().await;
+    tasks.join_all().await.into_iter().sum()
 }
 
 /// Names and groups that holders used.
@@ -181,6 +239,6 @@ fn final_reads(run: &RunContext, held: &UsedKeys) -> Vec<Operation> {
     let (more, groups) = generator.used();
     names.extend(more.iter().cloned());
     let names = names.into_iter().map(|name| Operation::Whereis { name, result: None });
-    let groups = groups.union(&held.groups);
-    names.chain(groups.map(|group| Operation::Members { group: group.clone(), result: None })).collect()
+    let groups = groups.union(&held.groups).map(|group| Operation::Members { group: group.clone(), result: None });
+    names.chain(groups).chain(generator.register_reads()).collect()
 }

@@ -13,6 +13,7 @@ use super::contest::Contest;
 use super::generator::Generator;
 use super::recorder::Recorder;
 use super::resources::Resources;
+use super::throttle::Throttle;
 use crate::run::faults::active::ActiveFaults;
 use crate::run::history::{ANSWER_DROPPED, Operation, Process, Side};
 use crate::run::system::{Completion, Running, SystemClient};
@@ -64,6 +65,7 @@ pub struct RunContext {
     dropped: AtomicU64,
     generator: Mutex<Generator>,
     contest: Mutex<Contest>,
+    throttle: Mutex<Throttle>,
     pub resources: Resources,
 }
 
@@ -81,7 +83,20 @@ impl RunContext {
         let (generator, contest) = (Mutex::new(generator), Mutex::new(contest));
         let (recorder, turn, dropped) = (Recorder::start(), tokio::sync::Mutex::default(), AtomicU64::new(0));
         let resources = Resources::default();
-        Self { running, recorder, settings, turn, active_faults, chance, dropped, generator, contest, resources }
+        let throttle = Mutex::new(Throttle::new(settings.rate));
+        Self {
+            running,
+            recorder,
+            settings,
+            turn,
+            active_faults,
+            chance,
+            dropped,
+            generator,
+            contest,
+            throttle,
+            resources,
+        }
     }
 
     /// Returns the faults in force. Locks are held for a few lines and never across an await, and a
@@ -96,6 +111,10 @@ impl RunContext {
 
     pub fn contest(&self) -> MutexGuard<'_, Contest> {
         self.contest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn throttle(&self) -> MutexGuard<'_, Throttle> {
+        self.throttle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn side(&self, node: NodeId) -> Side {

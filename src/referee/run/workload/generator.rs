@@ -10,8 +10,12 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
+use super::lin_kv::RegisterGenerator;
 use crate::run::history::{JoinResult, ObjectKey, Operation};
 use crate::run::system::{Abilities, Completion};
+
+/// Members that never leave are the messages of a broadcast, and are numbered from 0.
+pub const MESSAGE_PREFIX: &str = "message-";
 
 const NAMES: usize = 12;
 const GROUPS: usize = 3;
@@ -28,6 +32,8 @@ const OPEN_MAX: u32 = 10;
 pub struct Generator {
     chance: Xoshiro256PlusPlus,
     abilities: Abilities,
+    /// Makes all requests if the system has registers.
+    registers: Option<RegisterGenerator>,
     names: Vec<PoolKey>,
     groups: Vec<PoolKey>,
     names_made: u64,
@@ -47,6 +53,8 @@ struct PoolKey {
     open: u32,
     /// Last granted tokens by member. Names have them under the empty text.
     tokens: BTreeMap<String, String>,
+    /// The fencing tokens before those.
+    stale_tokens: BTreeMap<String, String>,
 }
 
 impl Generator {
@@ -54,6 +62,7 @@ impl Generator {
         let mut generator = Self {
             chance: Xoshiro256PlusPlus::seed_from_u64(seed),
             abilities,
+            registers: abilities.registers.then(RegisterGenerator::new),
             names: Vec::new(),
             groups: Vec::new(),
             names_made: 0,
@@ -78,8 +87,16 @@ impl Generator {
         (&self.names_used, &self.groups_used)
     }
 
+    /// Returns one read of each register.
+    pub fn register_reads(&self) -> impl Iterator<Item = Operation> {
+        self.registers.iter().flat_map(RegisterGenerator::final_reads)
+    }
+
     /// Returns the next call. Its result is passed to [`learn`](Self::learn).
     pub fn next_call(&mut self) -> Operation {
+        if let Some(registers) = &mut self.registers {
+            return registers.next_request(&mut self.chance);
+        }
         if let Some(operation) = self.last_calls.pop_front() {
             return operation;
         }
@@ -91,16 +108,19 @@ impl Generator {
         match operation.key() {
             ObjectKey::Name(name) => self.names_used.insert(name.to_owned()),
             ObjectKey::Group(group) => self.groups_used.insert(group.to_owned()),
-            ObjectKey::Other => false,
+            ObjectKey::Register(_) | ObjectKey::Other => false,
         };
         operation
     }
 
     pub fn learn(&mut self, operation: &Operation, completion: &Completion) {
+        if let Some(registers) = &mut self.registers {
+            return registers.learn(operation, completion);
+        }
         let (pool, key) = match operation.key() {
             ObjectKey::Name(name) => (&mut self.names, name),
             ObjectKey::Group(group) => (&mut self.groups, group),
-            ObjectKey::Other => return,
+            ObjectKey::Register(_) | ObjectKey::Other => return,
         };
         // Keys that were replaced are forgotten.
         let Some(known) = pool.iter_mut().find(|known| known.key == key) else { return };
@@ -110,13 +130,13 @@ impl Generator {
             Completion::Fail(_) => {}
             Completion::Ok(Operation::Register { result: Some(result), .. }) => {
                 if let Some(token) = result.token() {
-                    known.tokens.insert(String::new(), token.to_owned());
+                    known.learn_token("", token);
                 }
             }
             Completion::Ok(Operation::Join { member, result: Some(JoinResult { token, .. }), .. })
                 if !token.is_empty() =>
             {
-                known.tokens.insert(member.clone(), token.clone());
+                known.learn_token(member, token);
             }
             Completion::Ok(_) => {}
         }
@@ -125,7 +145,7 @@ impl Generator {
     fn name_call(&mut self) -> Operation {
         let at = self.pick(Pool::Names);
         let name = self.names[at].key.clone();
-        let token = self.names[at].tokens.get("").cloned();
+        let token = self.names[at].choose_token("", &mut self.chance);
         match self.chance.random_range(0..100) {
             0..36 => {
                 self.owners_made += 1;
@@ -141,15 +161,15 @@ impl Generator {
         let at = self.pick(Pool::Groups);
         let group = self.groups[at].key.clone();
         if !self.abilities.leaves {
+            if self.chance.random() {
+                return Operation::Members { group, result: None };
+            }
+            let member = format!("{MESSAGE_PREFIX}{}", self.owners_made);
             self.owners_made += 1;
-            let member = format!("guest-{}", self.owners_made);
-            return match self.chance.random() {
-                true => Operation::Join { group, member, lease: None, result: None },
-                false => Operation::Members { group, result: None },
-            };
+            return Operation::Join { group, member, lease: None, result: None };
         }
         let member = format!("guest-{}", self.chance.random_range(1..=MEMBERS));
-        let token = self.groups[at].tokens.get(&member).cloned();
+        let token = self.groups[at].choose_token(&member, &mut self.chance);
         match self.chance.random_range(0..100) {
             0..38 => Operation::Join { group, member, lease: None, result: None },
             38..52 if token.is_some() => Operation::Leave { group, member, token, result: None },
@@ -215,7 +235,21 @@ impl Generator {
 
 impl PoolKey {
     fn new(key: String) -> Self {
-        Self { key, calls: 0, unknown: 0, open: 0, tokens: BTreeMap::new() }
+        Self { key, calls: 0, unknown: 0, open: 0, tokens: BTreeMap::new(), stale_tokens: BTreeMap::new() }
+    }
+
+    fn learn_token(&mut self, member: &str, token: &str) {
+        let previous = self.tokens.insert(member.to_owned(), token.to_owned());
+        if let Some(stale) = previous.filter(|previous| previous != token) {
+            self.stale_tokens.insert(member.to_owned(), stale);
+        }
+    }
+
+    /// Returns the fencing token for a removal. One in five is stale, to find out whether a former
+    /// holder can remove the entry of its successor.
+    fn choose_token(&self, member: &str, rng: &mut Xoshiro256PlusPlus) -> Option<String> {
+        let stale = self.stale_tokens.get(member).filter(|_| rng.random_ratio(1, 5));
+        stale.or(self.tokens.get(member)).cloned()
     }
 }
 
@@ -282,6 +316,26 @@ mod tests {
             let made = |operation: &Operation| serde_json::to_value(operation).unwrap()["f"] == word;
             assert!(calls.iter().filter(|operation| made(operation)).count() > 50, "{word}");
         }
+    }
+
+    #[test]
+    fn some_removals_use_the_fencing_token_of_a_former_holder() {
+        let mut generator = Generator::new(1, Abilities::NAMES);
+        let mut current = BTreeMap::new();
+        let mut stale = 0;
+        for _ in 0..1_000 {
+            let mut operation = generator.next_call();
+            match &mut operation {
+                Operation::Register { name, owner, result, .. } => {
+                    current.insert(name.clone(), owner.clone());
+                    *result = Some(RegisterResult::Granted { token: owner.clone() });
+                }
+                Operation::Unregister { name, token: Some(token), .. } if current[name] != *token => stale += 1,
+                _ => {}
+            }
+            generator.learn(&operation, &Completion::Ok(operation.clone()));
+        }
+        assert!((15..60).contains(&stale), "{stale}");
     }
 
     #[test]

@@ -30,6 +30,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 const ECHOES: usize = 21;
 
+/// Returns the name of an adapter in messages. Its number is that of the placeholder `{node}`.
+fn adapter_name(node: NodeId) -> String {
+    format!("n{node}")
+}
+
 pub struct ExternalNode {
     pub id: NodeId,
     pub adapter: Arc<Program>,
@@ -45,7 +50,10 @@ impl ExternalNode {
     }
 
     pub fn client(&self) -> AdapterClient {
-        AdapterClient { client: self.requests.client(self.id, &self.adapter), has_tokens: self.abilities.tokens }
+        AdapterClient {
+            client: self.requests.client(adapter_name(self.id), &self.adapter),
+            has_tokens: self.abilities.tokens,
+        }
     }
 
     /// Starts server and adapter. `prepare` gives each its directory and its namespace.
@@ -59,7 +67,7 @@ impl ExternalNode {
     /// Waits until the node serves its clients.
     pub async fn wait_until_ready(&self, nodes: &[NodeId], restarted: bool) -> anyhow::Result<()> {
         let client = &self.client();
-        client.client.init(nodes).await?;
+        client.client.init(nodes.iter().copied().map(adapter_name).collect()).await?;
         let ready = |deadline| client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok);
         self.insist("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready).await.map(|IgnoredAny| ())
     }

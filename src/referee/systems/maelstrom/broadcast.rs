@@ -10,17 +10,18 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::router::{NodeClient, node_name};
 use crate::run::history::{JoinResult, Operation};
 use crate::run::system::{Completion, SystemClient};
+use crate::run::workload::generator::MESSAGE_PREFIX;
 use crate::systems::calls::{CallError, CallResult, completion, members_result};
 use crate::systems::lock;
-use crate::systems::messages::{MessageClient, node_name};
 
 /// The group of numbers that a node shows although nobody has sent them.
 const NEVER_SENT: &str = "never-sent";
 
-/// Group and member of the messages 0, 1, …
-pub type SentMessages = Arc<Mutex<Vec<(String, String)>>>;
+/// The group of each message that was sent.
+pub type SentMessages = Arc<Mutex<BTreeMap<u64, String>>>;
 
 /// Returns the request that gives each node its neighbours in a square grid, Maelstrom's default.
 pub fn topology(nodes: &[NodeId]) -> Value {
@@ -34,7 +35,7 @@ pub fn topology(nodes: &[NodeId]) -> Value {
 }
 
 pub struct BroadcastClient {
-    pub client: MessageClient,
+    pub client: NodeClient,
     pub sent: SentMessages,
 }
 
@@ -53,24 +54,26 @@ impl BroadcastClient {
         struct ReadOk {
             // Go writes an empty list as null.
             #[serde(deserialize_with = "Option::deserialize")]
-            messages: Option<Vec<usize>>,
+            // Maelstrom reads the list as a set, so duplicates are allowed.
+            messages: Option<BTreeSet<u64>>,
         }
         let ReadOk { messages } = self.client.request(json!({"type": "read"}), deadline).await?;
         let sent = lock(&self.sent);
-        let joined = |number: usize| sent.get(number).cloned().unwrap_or((NEVER_SENT.to_owned(), number.to_string()));
+        let joined = |number: u64| {
+            let group = sent.get(&number).map_or(NEVER_SENT, String::as_str);
+            (group.to_owned(), format!("{MESSAGE_PREFIX}{number}"))
+        };
         Ok(messages.into_iter().flatten().map(joined).collect())
     }
 
     async fn answer(&self, mut operation: Operation, deadline: Instant) -> CallResult<Operation> {
         match &mut operation {
             Operation::Join { group, member, result, .. } => {
-                let number = {
-                    let mut sent = lock(&self.sent);
-                    sent.push((group.clone(), member.clone()));
-                    sent.len() - 1
-                };
+                let number = member.strip_prefix(MESSAGE_PREFIX).and_then(|number| number.parse::<u64>().ok());
+                let number = number.ok_or_else(|| CallError::NotApplied(format!("{member} is not a message")))?;
+                lock(&self.sent).insert(number, group.clone());
                 self.client.request::<IgnoredAny>(json!({"type": "broadcast", "message": number}), deadline).await?;
-                let token = format!("message-{number}");
+                let token = member.clone();
                 *result = Some(JoinResult { token, new: true, no_lease: false, revision: None });
             }
             Operation::Members { group, result } => {

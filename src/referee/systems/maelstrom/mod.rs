@@ -1,41 +1,46 @@
 //! Nodes that were written for Maelstrom (`jepsen-io/maelstrom`). They talk only through their
 //! standard input and output, so faults of links need no root.
 //!
-//! - [`router`]: the network between the nodes
-//! - [`lin_kv`], [`broadcast`]: names and groups, in the calls of Maelstrom's workloads
+//! - [`router`]: the network between the nodes, and its [`trace`] of their messages
+//! - [`lin_kv`], [`broadcast`]: the clients for two of Maelstrom's workloads
 
 mod broadcast;
 mod lin_kv;
 mod router;
+mod trace;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
 use async_trait::async_trait;
-use futures_util::future::try_join_all;
+use futures_util::future::{select_ok, try_join_all};
 use quorate_api::NodeId;
 use rustix::process::Signal;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::broadcast::{BroadcastClient, SentMessages};
-use self::lin_kv::{FIRST_KEYS, KeyPool, KvClient};
-use self::router::LineRouter;
+use self::lin_kv::KvClient;
+use self::router::{LineRouter, node_name};
+use self::trace::MessageTrace;
 use super::environment::{TestEnvironment, create_dir};
 use super::lock;
-use super::messages::node_name;
-use super::process::ChildSpawner;
+use super::process::{ChildSpawner, shell_word};
 use super::program::{Program, first_breakdown};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
+use crate::run::faults::kinds::{FaultKind, FaultKinds};
+use crate::run::faults::stress::FaultChoice;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{ABOUT, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient, WARNING};
 
-/// Calls per second. Many of these nodes log their whole state with each message.
-const RATE: u32 = 20;
-/// Maelstrom gives a request of `lin-kv` one second, and a call here may be two requests.
+/// The highest rate for `lin-kv`, at which several requests are in flight at each change of leader.
+const LIN_KV_RATE: u32 = 100;
+/// Clients on each node for `lin-kv`: enough that some are free while others wait for an old leader.
+const LIN_KV_CLIENTS: usize = 20;
+/// Requests per second for `broadcast`. Many of these nodes log their whole state with each message.
+const BROADCAST_RATE: u32 = 20;
+/// Long enough for a deposed leader to respond after a short partition has healed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The Rafts of Maelstrom's tutorial stand after two to four seconds. This allows one split vote.
 const ELECTION: Duration = Duration::from_secs(9);
@@ -44,7 +49,9 @@ const CONVERGENCE: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// A silence at the end of a run that is worth a warning.
 const SILENCE: Duration = Duration::from_secs(5);
-const NO_DISK: &str = "Maelstrom's nodes have no disk to start again from; use pause";
+/// The placeholder in a command by which a node declares that it can be killed and restarted.
+const DATA: &str = "{data}";
+const NO_DATA: &str = "its command has no {data}, the placeholder for a directory that survives a kill";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaelstromWorkload {
@@ -68,62 +75,86 @@ impl System for Maelstrom {
 
     fn promises(&self) -> Promises {
         match self.workload {
-            MaelstromWorkload::LinKv => Promises { converges: false, ..Promises::LINEARIZABLE },
-            MaelstromWorkload::Broadcast => Promises { available: true, converges: true, ..Promises::NONE },
+            MaelstromWorkload::LinKv => Promises { converges: false, leader_only: true, ..Promises::LINEARIZABLE },
+            MaelstromWorkload::Broadcast => Promises { converges: true, ..Promises::NONE },
         }
     }
 
     fn abilities(&self) -> Abilities {
         match self.workload {
-            MaelstromWorkload::LinKv => Abilities { leader: true, views: false, ..Abilities::NAMES },
+            MaelstromWorkload::LinKv => Abilities { leader: true, ..Abilities::REGISTERS },
             MaelstromWorkload::Broadcast => Abilities { leaves: false, ..Abilities::GROUPS },
         }
     }
 
     fn pace(&self) -> Pace {
-        let pace = Pace { rate: Some(RATE), timeout: Some(CALL_TIMEOUT), ..Pace::default() };
+        let pace = Pace { timeout: Some(CALL_TIMEOUT), ..Pace::default() };
         match self.workload {
-            MaelstromWorkload::LinKv => Pace { election: Some(ELECTION), ..pace },
-            MaelstromWorkload::Broadcast => Pace { convergence: Some(CONVERGENCE), ..pace },
+            MaelstromWorkload::LinKv => Pace {
+                election: Some(ELECTION),
+                rate: Some(LIN_KV_RATE),
+                clients_per_node: Some(LIN_KV_CLIENTS),
+                ..pace
+            },
+            MaelstromWorkload::Broadcast => Pace { convergence: Some(CONVERGENCE), rate: Some(BROADCAST_RATE), ..pace },
+        }
+    }
+
+    fn default_faults(&self) -> Option<FaultChoice> {
+        match self.workload {
+            MaelstromWorkload::LinKv => Some(FaultChoice::Stress),
+            MaelstromWorkload::Broadcast => {
+                let with_kills = FaultKinds(vec![FaultKind::Halves, FaultKind::Kill]);
+                self.command.contains(DATA).then_some(FaultChoice::Turns(with_kills))
+            }
         }
     }
 
     fn rules_out(&self, action: ActionName, _has_namespaces: bool) -> Option<String> {
-        cannot(action)
+        cannot(&self.command, action)
     }
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
         create_dir(&self.environment.dir)?;
-        let program = |node| {
-            let (label, log) = (format!("node {}", node_name(node)), self.environment.log_file(node));
-            (node, Arc::new(Program::new(label, &self.command, log, Signal::KILL)))
-        };
-        let mut cluster = MaelstromCluster {
+        let programs = (1..=nodes as NodeId).map(|node| Ok((node, Arc::new(self.program(node)?))));
+        let trace = MessageTrace::create(&self.environment.dir);
+        let cluster = MaelstromCluster {
             workload: self.workload,
             command: self.command.clone(),
-            router: Arc::new(LineRouter::new((1..=nodes as NodeId).map(program).collect())),
-            pool: Arc::default(),
+            router: Arc::new(LineRouter::new(programs.collect::<anyhow::Result<_>>()?, trace)),
             sent: Arc::default(),
-            pool_fillers: JoinSet::new(),
             spawner: ChildSpawner::new()?,
         };
-        tokio::select! {
-            ready = cluster.start() => ready?,
-            why = cluster.breakdown() => return Err(why),
-        }
-        if self.workload == MaelstromWorkload::LinKv {
-            for node in cluster.nodes() {
-                cluster.pool_fillers.spawn(cluster.kv_client(node).keep_pool_filled());
-            }
-        }
+        let started = tokio::select! {
+            started = cluster.start() => started,
+            why = cluster.breakdown() => Err(why),
+        };
+        // The messages are saved after a failure too, because they show why no leader was elected.
+        lock(&cluster.router.trace).start_clock();
+        started?;
         Ok(Box::new(cluster))
     }
 }
 
-fn cannot(action: ActionName) -> Option<String> {
+impl Maelstrom {
+    /// Returns the program of a node, and creates its data directory if it needs one. The directory
+    /// stays after the run, because the saved state helps to explain a violation.
+    fn program(&self, node: NodeId) -> anyhow::Result<Program> {
+        let name = node_name(node);
+        let data = std::path::absolute(self.environment.dir.join(&name))?;
+        if self.command.contains(DATA) {
+            create_dir(&data)?;
+        }
+        let command = self.command.replace(DATA, &shell_word(&data.to_string_lossy()));
+        let log = self.environment.dir.join(format!("{name}.log"));
+        Ok(Program::new(format!("node {name}"), &command, log, Signal::KILL))
+    }
+}
+
+fn cannot(command: &str, action: ActionName) -> Option<String> {
     match action {
         ActionName::Cut | ActionName::Lose | ActionName::Delay | ActionName::DropAnswers | ActionName::Pause => None,
-        ActionName::Kill => Some(NO_DISK.to_owned()),
+        ActionName::Kill => (!command.contains(DATA)).then(|| NO_DATA.to_owned()),
         _ => Some(NOT_DONE.to_owned()),
     }
 }
@@ -132,15 +163,13 @@ struct MaelstromCluster {
     workload: MaelstromWorkload,
     command: String,
     router: Arc<LineRouter>,
-    pool: Arc<Mutex<KeyPool>>,
     sent: SentMessages,
-    pool_fillers: JoinSet<()>,
     spawner: ChildSpawner,
 }
 
 impl MaelstromCluster {
     fn kv_client(&self, node: NodeId) -> KvClient {
-        KvClient { client: self.router.client(node), pool: self.pool.clone() }
+        KvClient(self.router.client(node))
     }
 
     fn broadcast_client(&self, node: NodeId) -> BroadcastClient {
@@ -149,27 +178,37 @@ impl MaelstromCluster {
 
     /// Starts the nodes, and waits until they serve.
     async fn start(&self) -> anyhow::Result<()> {
-        for (node, program) in &self.router.nodes {
-            let (node, router) = (*node, Arc::downgrade(&self.router));
-            let route = move |line| router.upgrade().map_or((), |router| router.route(node, line));
-            program.start(&self.spawner, |_| {}, Some(Box::new(route)))?;
-        }
-        let nodes = &self.nodes();
-        try_join_all(nodes.iter().map(|node| async { self.router.client(*node).init(nodes).await })).await?;
+        try_join_all(self.nodes().into_iter().map(|node| self.start_node(node))).await?;
         self.router.open_links();
-        try_join_all(nodes.iter().map(|node| self.prepare(*node))).await.map(drop)
+        try_join_all(self.nodes().into_iter().map(|node| self.send_topology(node))).await?;
+        if self.workload == MaelstromWorkload::LinKv {
+            // One node is enough, because followers need not forward requests.
+            select_ok(self.nodes().into_iter().map(|node| Box::pin(self.wait_until_writable(node)))).await?;
+        }
+        Ok(())
     }
 
-    async fn prepare(&self, node: NodeId) -> anyhow::Result<()> {
+    async fn start_node(&self, node: NodeId) -> anyhow::Result<()> {
+        let router = Arc::downgrade(&self.router);
+        let route = move |line| router.upgrade().map_or((), |router| router.route(node, line));
+        self.router.nodes[&node].start(&self.spawner, |_| {}, Some(Box::new(route)))?;
+        self.router.setup_client(node).init(self.nodes().into_iter().map(node_name).collect()).await
+    }
+
+    async fn send_topology(&self, node: NodeId) -> anyhow::Result<()> {
         match self.workload {
-            MaelstromWorkload::Broadcast => self.router.client(node).require(broadcast::topology(&self.nodes())).await,
-            MaelstromWorkload::LinKv => {
-                self.kv_client(node).fill_pool(FIRST_KEYS, Instant::now() + START_TIMEOUT).await.map_err(|why| {
-                    let advice = "It needs write, read and cas; a node for broadcast goes after maelstrom-broadcast:";
-                    self.router.nodes[&node].error(format!("it does not acknowledge writes ({why}). {advice}"))
-                })
+            MaelstromWorkload::Broadcast => {
+                self.router.setup_client(node).require(broadcast::topology(&self.nodes())).await
             }
+            MaelstromWorkload::LinKv => Ok(()),
         }
+    }
+
+    async fn wait_until_writable(&self, node: NodeId) -> anyhow::Result<()> {
+        self.kv_client(node).wait_until_writable(Instant::now() + START_TIMEOUT).await.map_err(|why| {
+            let advice = "It needs write, read and cas; a node for broadcast goes after maelstrom-broadcast:";
+            self.router.nodes[&node].error(format!("no node acknowledges a write ({why}). {advice}"))
+        })
     }
 }
 
@@ -177,6 +216,7 @@ impl Drop for MaelstromCluster {
     fn drop(&mut self) {
         // Aborted tasks hold the programs for a moment longer.
         self.router.nodes.values().for_each(|program| drop(program.kill()));
+        let _ = lock(&self.router.trace).flush();
     }
 }
 
@@ -204,10 +244,13 @@ impl Running for MaelstromCluster {
             MaelstromWorkload::Broadcast => facts.push((ABOUT, "a node for Maelstrom's broadcast".to_owned())),
             MaelstromWorkload::LinKv => facts.extend([
                 (ABOUT, "a node for Maelstrom's lin-kv".to_owned()),
-                ("leader", "a guess: the node that writes to most other nodes".to_owned()),
-                ("keys of its names", lock(&self.pool).describe()),
+                ("leader", "a guess: the node that last exchanged messages with a majority".to_owned()),
             ]),
         }
+        facts.push(match lock(&self.router.trace).flush() {
+            Ok(saved) => ("messages between nodes", saved),
+            Err(why) => (WARNING, why),
+        });
         for (node, program) in &self.router.nodes {
             program.check()?;
             let silence = self.router.silence(*node);
@@ -224,7 +267,7 @@ impl Running for MaelstromCluster {
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
-        cannot(action)
+        cannot(&self.command, action)
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
@@ -236,12 +279,19 @@ impl Running for MaelstromCluster {
         Ok(Reach { fully: self.router.reached(node), ..Reach::default() })
     }
 
-    async fn kill(&self, _node: NodeId) -> anyhow::Result<()> {
-        bail!(NO_DISK)
+    async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
+        let program = &self.router.nodes[&node];
+        // The kill must not hide a crash that has just happened.
+        program.check()?;
+        self.router.disconnect(node);
+        program.kill()
     }
 
-    async fn restart(&self, _node: NodeId) -> anyhow::Result<()> {
-        bail!(NO_DISK)
+    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
+        self.start_node(node).await?;
+        self.send_topology(node).await?;
+        self.router.reconnect(node);
+        Ok(())
     }
 
     async fn pause(&self, node: NodeId) -> anyhow::Result<()> {

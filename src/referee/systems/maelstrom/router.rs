@@ -1,103 +1,211 @@
-//! The network between Maelstrom's nodes: it passes their lines on, and has the faults of links.
+//! The network between Maelstrom's nodes. It passes their lines on, and injects the link faults.
+//!
+//! Always true:
+//!
+//! - A message is delivered at most once. Messages overtake each other only because of `delay`.
+//! - A partition drops the messages that are sent during it. Those in flight still arrive.
+//! - A node gets nothing before it has responded to `init`, and no message that was in flight from
+//!   or to a node survives the kill of that node.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_api::NodeId;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use super::trace::{MessageFate, MessageTrace};
 use crate::run::faults::active::{BrokenLinks, DirectedLink};
 use crate::systems::lock;
 use crate::systems::messages::{
-    Envelope, MessageClient, NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE, PendingRequests, node_name,
+    Envelope, MessageClient, NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE, PendingRequests, RequestError,
 };
-use crate::systems::program::{BYTES_MAX, OutputLine, Program};
+use crate::systems::program::{OutputLine, Program};
 
 /// The name of Maelstrom's linearizable store, which nodes may call.
 const SERVICE: &str = "lin-kv";
-/// Longer than the usual time between two heartbeats.
-const RECENT: Duration = Duration::from_millis(1_500);
+/// The memory for all messages in flight, and an estimate of what each needs beside its text.
+const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
+const MESSAGE_BYTES: usize = 512;
+/// On a delayed link, this share of the messages takes up to [`STRAGGLER_DELAY`] longer, as after a
+/// retransmission. Such a message may arrive in a later term.
+const STRAGGLER_SHARE: f64 = 0.05;
+const STRAGGLER_DELAY: Duration = Duration::from_secs(1);
 
-/// Messages that were sent before all nodes had answered `init`. A node that handles each message
-/// in a thread of its own would otherwise answer a peer before it knows its own name.
+/// Returns the name of a node in messages. Maelstrom counts from `n0`, and many nodes rely on that.
+pub fn node_name(node: NodeId) -> String {
+    format!("n{}", node - 1)
+}
+
+struct MessageInFlight {
+    link: DirectedLink,
+    sent: Instant,
+    envelope: Envelope,
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+/// The times of the latest messages.
 #[derive(Default)]
-struct EarlyMessages {
-    list: Vec<(DirectedLink, Envelope)>,
-    bytes: usize,
+struct Traffic {
+    printed: BTreeMap<NodeId, Instant>,
+    sent: BTreeMap<DirectedLink, Instant>,
+    /// As `sent`, but without the messages that a fault dropped.
+    passed: BTreeMap<DirectedLink, Instant>,
 }
 
 #[derive(Default)]
+struct Kills {
+    latest: BTreeMap<NodeId, Instant>,
+    /// Nodes that have not been initialised again.
+    down: BTreeSet<NodeId>,
+}
+
 pub struct LineRouter {
     pub nodes: BTreeMap<NodeId, Arc<Program>>,
     pub links: Mutex<BrokenLinks>,
+    pub trace: Mutex<MessageTrace>,
     requests: Arc<PendingRequests>,
-    /// None: the links are open.
-    early: Mutex<Option<EarlyMessages>>,
-    /// The time of the last message on each link, and of each node's last line.
-    last_sent: Mutex<BTreeMap<DirectedLink, Instant>>,
-    last_printed: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Messages that were sent before all nodes had responded to `init`. None: the links are open.
+    early: Mutex<Option<Vec<MessageInFlight>>>,
+    /// One permit for each byte in flight.
+    memory: Arc<Semaphore>,
+    traffic: Mutex<Traffic>,
+    kills: Mutex<Kills>,
     /// The table of the service, by the JSON of its keys.
     table: Mutex<HashMap<String, Value>>,
 }
 
+/// A client of the workload. It sends nothing to a node that is still being initialised.
+pub struct NodeClient {
+    router: Arc<LineRouter>,
+    node: NodeId,
+    client: MessageClient,
+}
+
+impl NodeClient {
+    pub async fn request<T: DeserializeOwned>(&self, body: Value, deadline: Instant) -> Result<T, RequestError> {
+        if lock(&self.router.kills).down.contains(&self.node) {
+            return Err(RequestError::NotSent);
+        }
+        self.client.request(body, deadline).await
+    }
+}
+
 impl LineRouter {
-    pub fn new(nodes: BTreeMap<NodeId, Arc<Program>>) -> Self {
-        Self { nodes, early: Mutex::new(Some(EarlyMessages::default())), ..Self::default() }
+    pub fn new(nodes: BTreeMap<NodeId, Arc<Program>>, trace: MessageTrace) -> Self {
+        Self {
+            nodes,
+            links: Mutex::default(),
+            trace: Mutex::new(trace),
+            requests: Arc::default(),
+            early: Mutex::new(Some(Vec::new())),
+            memory: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)),
+            traffic: Mutex::default(),
+            kills: Mutex::default(),
+            table: Mutex::default(),
+        }
     }
 
     /// Lets the nodes hear each other from now on, and delivers what they have sent so far.
     pub fn open_links(&self) {
         let mut early = lock(&self.early);
-        early.take().into_iter().flat_map(|early| early.list).for_each(|(link, message)| self.deliver(link, message));
+        early.take().into_iter().flatten().for_each(|message| self.deliver(message));
     }
 
-    pub fn client(&self, node: NodeId) -> MessageClient {
-        self.requests.client(node, &self.nodes[&node])
+    /// Disconnects a node that is about to be killed, until [`reconnect`](Self::reconnect).
+    pub fn disconnect(&self, node: NodeId) {
+        let mut kills = lock(&self.kills);
+        kills.latest.insert(node, Instant::now());
+        kills.down.insert(node);
+    }
+
+    pub fn reconnect(&self, node: NodeId) {
+        lock(&self.kills).down.remove(&node);
+    }
+
+    /// Returns a client for `init` and `topology`.
+    pub fn setup_client(&self, node: NodeId) -> MessageClient {
+        self.requests.client(node_name(node), &self.nodes[&node])
+    }
+
+    pub fn client(self: &Arc<Self>, node: NodeId) -> NodeClient {
+        NodeClient { router: self.clone(), node, client: self.setup_client(node) }
     }
 
     /// Passes on a line that a node has printed. Its link begins at that node, and not at `src`: a
     /// follower forwards a request with the client's `src`.
     pub fn route(self: Arc<Self>, from: NodeId, line: OutputLine) {
         let Some(message) = Envelope::parse(&line) else { return };
-        lock(&self.last_printed).insert(from, Instant::now());
-        let number = |prefix| message.dest.strip_prefix(prefix).and_then(|number| number.parse::<u64>().ok());
-        if let Some(to) = number('n').filter(|to| self.nodes.contains_key(to)) {
-            self.send((from, to), message);
+        lock(&self.traffic).printed.insert(from, Instant::now());
+        let number = |prefix| message.dest.strip_prefix(prefix).and_then(|number| number.parse::<usize>().ok());
+        if let Some(to) = number('n').and_then(|index| self.nodes.keys().nth(index)) {
+            self.send((from, *to), message);
         } else if number('c').is_some() {
             self.requests.answer(&message, line);
         } else if message.dest == SERVICE {
             self.serve(from, &message);
         } else {
-            let last = self.nodes.len();
-            line.reject(format!("has an unknown dest. There are n1 to n{last}, clients, and the service {SERVICE}:"));
+            let last = node_name(self.nodes.len() as NodeId);
+            line.reject(format!("has an unknown dest. There are n0 to {last}, clients, and the service {SERVICE}:"));
         }
     }
 
-    fn send(self: Arc<Self>, link: DirectedLink, message: Envelope) {
-        lock(&self.last_sent).insert(link, Instant::now());
-        if let Some(early) = &mut *lock(&self.early) {
-            early.bytes += size_of::<Envelope>() + message.src.len() + message.body.get().len();
-            return early.list.extend((early.bytes < BYTES_MAX).then_some((link, message)));
+    fn send(self: &Arc<Self>, link: DirectedLink, envelope: Envelope) {
+        let bytes = MESSAGE_BYTES + envelope.src.len() + envelope.dest.len() + envelope.body.get().len();
+        let memory = self.memory.clone().try_acquire_many_owned(bytes as u32).ok();
+        let message = MessageInFlight { link, sent: Instant::now(), envelope, memory };
+        lock(&self.traffic).sent.insert(link, message.sent);
+        if let Some(fate) = self.reason_to_drop(&message) {
+            return self.record(message, fate);
         }
-        let delay = lock(&self.links).delay.get(&link).copied();
-        let Some(delay_ms) = delay else { return self.deliver(link, message) };
-        let router = Arc::downgrade(&self);
+        lock(&self.traffic).passed.insert(link, message.sent);
+        if let Some(early) = &mut *lock(&self.early) {
+            return early.push(message);
+        }
+
+        let delay = lock(&self.links).delay.get(&link).copied().map(random_delay);
+        let Some(delay) = delay else { return self.deliver(message) };
+        let router = Arc::downgrade(self);
         tokio::spawn(async move {
-            tokio::time::sleep(Duration::from_millis(delay_ms.into())).await;
+            tokio::time::sleep(delay).await;
             if let Some(router) = router.upgrade() {
-                router.deliver(link, message);
+                router.deliver(message);
             }
         });
     }
 
-    fn deliver(&self, link: DirectedLink, message: Envelope) {
+    fn reason_to_drop(&self, message: &MessageInFlight) -> Option<MessageFate> {
         let links = lock(&self.links);
-        let is_lost = links.loss.get(&link).is_some_and(|percent| rand::random_range(0..100) < *percent);
-        if !is_lost && !links.cut.contains(&link) {
-            message.send_to(&self.nodes[&link.1]);
+        if links.cut.contains(&message.link) {
+            Some(MessageFate::Partitioned)
+        } else if links.loss.get(&message.link).is_some_and(|percent| rand::random_range(0..100) < *percent) {
+            Some(MessageFate::Lost)
+        } else {
+            message.memory.is_none().then_some(MessageFate::Overflow)
         }
+    }
+
+    fn deliver(&self, mut message: MessageInFlight) {
+        let (from, to) = message.link;
+        let kills = lock(&self.kills);
+        let was_killed = |node| kills.latest.get(&node).is_some_and(|killed| *killed >= message.sent);
+        let fate = if kills.down.contains(&to) || was_killed(from) || was_killed(to) {
+            MessageFate::Killed
+        } else if message.envelope.send_to(&self.nodes[&to]) {
+            MessageFate::Delivered
+        } else {
+            MessageFate::Overflow
+        };
+        // The lock is still held, so that the trace has the order of delivery.
+        self.record(message, fate);
+    }
+
+    fn record(&self, message: MessageInFlight, fate: MessageFate) {
+        let (from, to) = message.link;
+        lock(&self.trace).record(message.sent, fate, node_name(from), node_name(to), message.envelope.body);
     }
 
     /// Returns the peers to which a node's links are not cut in either direction.
@@ -107,19 +215,31 @@ impl LineRouter {
         self.nodes.keys().copied().filter(passes).collect()
     }
 
-    /// Returns the node that has lately written to more nodes than any other has.
+    /// Returns the node that most recently exchanged messages with a majority. A follower talks
+    /// only to its leader, and a candidate in a minority hears from too few nodes. So in Raft this
+    /// is the latest leader, even while it is partitioned and has no successor yet.
     pub fn guess_leader(&self) -> Option<NodeId> {
-        let last_sent = lock(&self.last_sent);
-        let receivers = |node| last_sent.iter().filter(|(link, at)| link.0 == node && at.elapsed() < RECENT).count();
-        let mut ranked: Vec<(usize, NodeId)> = self.nodes.keys().map(|node| (receivers(*node), *node)).collect();
-        ranked.sort_unstable();
-        let (most, leader) = ranked.pop()?;
-        ranked.last().is_none_or(|(next, _)| *next < most).then_some(leader)
+        let traffic = lock(&self.traffic);
+        // Returns the latest time since which this many of the links have carried a message.
+        let since = |count: usize, times: &BTreeMap<DirectedLink, Instant>, wanted: &dyn Fn(DirectedLink) -> bool| {
+            let links = times.iter().filter(|(link, _)| link.0 != link.1 && wanted(**link));
+            let mut times: Vec<Instant> = links.map(|(_, at)| *at).collect();
+            times.sort_unstable();
+            times.get(times.len().checked_sub(count)?).copied()
+        };
+        let peers_needed = self.nodes.len() / 2;
+        let led_at = |node: NodeId| {
+            let heard = since(peers_needed, &traffic.passed, &|(_, to)| to == node)?;
+            // Among three nodes, a follower also hears from enough peers. But it writes to only one.
+            let wrote = since(peers_needed + 1, &traffic.sent, &|(from, _)| from == node)?;
+            Some((heard.min(wrote), node))
+        };
+        self.nodes.keys().copied().filter_map(led_at).max().map(|(_, node)| node)
     }
 
     /// Returns the time since a node's last line.
     pub fn silence(&self, node: NodeId) -> Duration {
-        lock(&self.last_printed).get(&node).map_or(Duration::ZERO, Instant::elapsed)
+        lock(&self.traffic).printed.get(&node).map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// Answers a call to the service. Like a real one, it serves only the large side of a cut.
@@ -131,6 +251,12 @@ impl LineRouter {
             Envelope::new(SERVICE.to_owned(), node_name(node), &answer).send_to(&self.nodes[&node]);
         }
     }
+}
+
+/// Returns an exponentially distributed delay with this mean, or a longer one for a straggler.
+fn random_delay(mean_ms: u32) -> Duration {
+    let usual = Duration::from_millis(mean_ms.into()).mul_f64((1.0 - rand::random::<f64>()).ln().abs());
+    if rand::random_bool(STRAGGLER_SHARE) { usual + STRAGGLER_DELAY.mul_f64(rand::random()) } else { usual }
 }
 
 fn apply(table: &mut HashMap<String, Value>, request: &Value) -> Value {

@@ -219,6 +219,9 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
         | Operation::Stall { .. }
         | Operation::End
         | Operation::View(_)
+        | Operation::Read { .. }
+        | Operation::Write { .. }
+        | Operation::Cas { .. }
         | Operation::Conflicts { .. } => bail!("no command and no question"),
     }))
 }

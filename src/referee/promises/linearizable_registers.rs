@@ -1,0 +1,83 @@
+//! Each key of Maelstrom's `lin-kv` workload is a linearizable compare-and-set register.
+
+use super::Promise;
+use super::linearizable_names::judge_keys;
+use crate::analysis::linearizable::Scope;
+
+pub const PROMISE: Promise = Promise {
+    id: "linearizable-registers",
+    title: "Read, write and cas are linearizable",
+    rule: "A single compare-and-set register for each key, which handles one request at a time, could have given \
+           every response.",
+    case: ("key", "keys"),
+    applies: |run| run.abilities.registers,
+    promised: |promises| promises.linearizable,
+    judge: |timeline| judge_keys(timeline, Scope::Registers),
+};
+
+#[cfg(test)]
+pub mod tests {
+    use crate::analysis::ops::ClientOp;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, Mutation};
+    use crate::run::history::{EventKind, Operation};
+    use crate::run::registers::{CasResult, ReadResult, RegisterKey};
+
+    const NEVER_WRITTEN: i64 = 1_000_000;
+
+    /// Chooses an acknowledged write, and adds a request directly after it. The key certainly has
+    /// the written value then, because no other request about it is in flight.
+    fn after_write<'t>(
+        real: &'t Timeline,
+        edit: &mut Edit,
+        request: fn(RegisterKey, i64) -> Operation,
+    ) -> Option<&'t ClientOp<'t>> {
+        let is_alone = |write: &&ClientOp| {
+            let others = real.ops.iter().filter(|op| op.key() == write.key() && op.index != write.index);
+            let mut earlier = others.filter(|op| op.possible() && op.invoked <= write.span().to + 2_000);
+            earlier.all(|op| op.acked().is_some_and(|acked| acked < write.invoked))
+        };
+        let write =
+            edit.pick(real.ops.iter().filter(|op| op.f() == "write" && op.acked().is_some()).filter(is_alone))?;
+        let Operation::Write { key, value } = write.operation else { return None };
+        edit.call(write.acked()? + 1, 1, request(key.clone(), *value));
+        Some(write)
+    }
+
+    fn read(key: RegisterKey, value: i64) -> Operation {
+        Operation::Read { key, result: Some(ReadResult::Value(value)) }
+    }
+
+    fn cas(key: RegisterKey, from: i64, to: i64, result: CasResult) -> Operation {
+        Operation::Cas { key, from, to, result: Some(result) }
+    }
+
+    fn key_of(op: &ClientOp) -> String {
+        op.key().as_str().to_owned()
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("raft.py", "a written key does not exist", |real, edit| {
+            after_write(real, edit, |key, _| Operation::Read { key, result: Some(ReadResult::Missing) }).map(key_of)
+        }),
+        Mutation::convicted("raft.py", "a read returns an earlier value", |real, edit| {
+            after_write(real, edit, |key, value| read(key, value - 1)).map(key_of)
+        }),
+        Mutation::convicted("raft.py", "a cas from the current value fails", |real, edit| {
+            after_write(real, edit, |key, value| cas(key, value, NEVER_WRITTEN, CasResult::Mismatch)).map(key_of)
+        }),
+        Mutation::convicted("raft.py", "a cas from another value succeeds", |real, edit| {
+            after_write(real, edit, |key, value| cas(key, NEVER_WRITTEN, value, CasResult::Swapped)).map(key_of)
+        }),
+        Mutation::convicted("raft.py", "a rejected write is read", |real, edit| {
+            let write = after_write(real, edit, read)?;
+            edit.unanswer(write, EventKind::Fail);
+            Some(key_of(write))
+        }),
+        Mutation::harmless("raft.py", "a write that timed out is read", |real, edit| {
+            let write = after_write(real, edit, read)?;
+            edit.unanswer(write, EventKind::Info);
+            Some(key_of(write))
+        }),
+    ];
+}

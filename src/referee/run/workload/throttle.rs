@@ -1,0 +1,84 @@
+//! Congestion control for `lin-kv`: adapts the request rate to what the cluster can take.
+//!
+//! A high rate finds more bugs. But a Raft that follows figure 2 of the paper literally repairs a
+//! follower's log by one entry per round trip. At a constant high rate such a correct node never
+//! recovers from its first backlog, and the rest of the run tests nothing. So the rate starts low,
+//! rises with each success, and is halved while the whole cluster times out.
+
+use std::time::Duration;
+
+/// The lowest rate, in requests per second.
+const RATE_MIN: f64 = 10.0;
+/// The highest rate during a long fault, because the minority has to catch up afterwards.
+const LONG_FAULT_RATE: f64 = 20.0;
+const INCREASE_PER_SUCCESS: f64 = 0.25;
+/// The rate is halved at most once in this time, however many requests time out together.
+const DECREASE_PERIOD: Duration = Duration::from_secs(1);
+
+/// All times are measured from the start of the run.
+pub struct Throttle {
+    rate: f64,
+    rate_max: f64,
+    last_success: Duration,
+    last_decrease: Duration,
+    longest_outage: Duration,
+}
+
+impl Throttle {
+    pub fn new(rate_max: u32) -> Self {
+        let rate_max = f64::from(rate_max);
+        Self {
+            rate: RATE_MIN.min(rate_max),
+            rate_max,
+            last_success: Duration::ZERO,
+            last_decrease: Duration::ZERO,
+            longest_outage: Duration::ZERO,
+        }
+    }
+
+    /// Returns the share of the planned requests that should be sent, from 0 to 1.
+    pub fn share(&self, is_long_fault: bool) -> f64 {
+        let rate = if is_long_fault { self.rate.min(LONG_FAULT_RATE) } else { self.rate };
+        rate / self.rate_max
+    }
+
+    pub fn on_success(&mut self, now: Duration) {
+        self.rate = (self.rate + INCREASE_PER_SUCCESS).min(self.rate_max);
+        self.longest_outage = self.longest_outage(now);
+        self.last_success = now;
+    }
+
+    /// A timeout counts only if nothing else succeeded meanwhile. Otherwise a partition explains it.
+    pub fn on_timeout(&mut self, sent: Duration, now: Duration) {
+        if self.last_success < sent && self.last_decrease + DECREASE_PERIOD <= now {
+            self.rate = (self.rate / 2.0).max(RATE_MIN).min(self.rate_max);
+            self.last_decrease = now;
+        }
+    }
+
+    /// Returns the longest time so far in which no request succeeded.
+    pub fn longest_outage(&self, now: Duration) -> Duration {
+        self.longest_outage.max(now.saturating_sub(self.last_success))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_falls_only_while_the_whole_cluster_times_out() {
+        let at = Duration::from_secs;
+        let mut throttle = Throttle::new(100);
+        assert_eq!(throttle.share(false), 0.1);
+        (0..1_000).for_each(|_| throttle.on_success(at(5)));
+        throttle.on_timeout(at(4), at(6));
+        assert_eq!([throttle.share(false), throttle.share(true)], [1.0, 0.2]);
+
+        (0..50).for_each(|_| throttle.on_timeout(at(6), at(8)));
+        assert_eq!(throttle.share(false), 0.5);
+        (9..30).for_each(|now| throttle.on_timeout(at(now - 2), at(now)));
+        assert_eq!(throttle.share(false), 0.1);
+        assert_eq!(throttle.longest_outage(at(30)), at(25));
+    }
+}
