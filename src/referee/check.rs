@@ -10,6 +10,7 @@ use super::analysis::linearizable;
 use super::analysis::ops::{self, ClientOp};
 use super::checker::{Budget, CheckResult, Counterexample, OUT_OF_BUDGET};
 use super::formats::{self, CheckedHistory, FormatError, History, HistoryModel, InitialValue, own};
+use crate::run::finished::ServerNaming;
 use crate::run::history::Process;
 
 /// Time for one file, unless the caller sets another.
@@ -115,7 +116,7 @@ pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory,
 fn in_words(text: &str, violation: &Counterexample) -> Option<String> {
     let events = own::events(text).ok()?;
     let answer = events.get(violation.at as usize)?;
-    let calls = ops::pair(&events);
+    let calls = ops::pair(&events, ServerNaming::Numbered);
     let is_culprit =
         |call: &&ClientOp| Process::Client(call.process) == answer.process && call.ended == Some(answer.time);
     Some(linearizable::reason(calls.iter().find(is_culprit)?, &violation.states_before))

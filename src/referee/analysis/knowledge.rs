@@ -358,7 +358,7 @@ impl<'t> Knowledge<'t> {
                 let at = seconds(op.span().to);
                 let mut text = format!("{} answered “{}” at {at}", op.server(), op.describe());
                 if let (Basis::Due(_), Some(node)) = (since.basis, self.sightings.viewpoints[viewpoint].node) {
-                    text += &format!(", and server {node} had had the time to learn that");
+                    text += &format!(", and {} had had the time to learn that", self.timeline.run.server_name(node));
                 }
                 (text, op.invoked)
             }

@@ -6,6 +6,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::Span;
+use crate::run::finished::ServerNaming;
 use crate::run::history::{
     ANSWER_DROPPED, CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
     Process, RegisterResult, Side,
@@ -27,6 +28,7 @@ pub struct ClientOp<'a> {
     /// The call, with its result if the outcome is `Ok`.
     pub operation: &'a Operation,
     pub error: Option<&'a str>,
+    naming: ServerNaming,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,7 +83,7 @@ fn means_no_answer(error: &str) -> bool {
 }
 
 /// Returns the clients' calls by invocation. A call that never returned is `Info`.
-pub fn pair(events: &[HistoryEvent]) -> Vec<ClientOp<'_>> {
+pub fn pair(events: &[HistoryEvent], naming: ServerNaming) -> Vec<ClientOp<'_>> {
     let mut ops: Vec<ClientOp> = Vec::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
     for event in events {
@@ -98,6 +100,7 @@ pub fn pair(events: &[HistoryEvent]) -> Vec<ClientOp<'_>> {
                 outcome: OpOutcome::Info,
                 operation: &event.operation,
                 error: None,
+                naming,
             });
             continue;
         }
@@ -169,7 +172,7 @@ impl<'a> ClientOp<'a> {
 
     /// Names the call's node in a sentence.
     pub fn server(&self) -> String {
-        self.node.map_or("a server".to_owned(), |node| format!("server {node}"))
+        self.node.map_or("a server".to_owned(), |node| self.naming.name(node))
     }
 
     /// Describes the call in one line.

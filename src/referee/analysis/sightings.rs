@@ -429,15 +429,16 @@ impl<'a> EntryHistory<'a> {
 
     /// Returns a clause that says what the node showed.
     pub fn report(&self, timeline: &Timeline, seen: &Sighting, look: Span) -> String {
-        let (node, at) = (seen.node, seconds(look.to));
+        let server = timeline.run.server_name(seen.node);
+        let at = seconds(look.to);
         match (seen.call, seen.shown, self.member) {
-            (Some(call), ..) => format!("server {node} answered “{}” at {at}", timeline.ops[call].describe()),
+            (Some(call), ..) => format!("{server} answered “{}” at {at}", timeline.ops[call].describe()),
             (None, Shown::Holder(owner, Some(token)), _) => {
-                format!("server {node} showed {owner} (token {token}) at {at}")
+                format!("{server} showed {owner} (token {token}) at {at}")
             }
-            (None, Shown::Holder(owner, None), _) => format!("server {node} showed {owner} at {at}"),
-            (None, _, Some(member)) => format!("server {node} did not show {member} at {at}"),
-            (None, _, None) => format!("server {node} showed no owner at {at}"),
+            (None, Shown::Holder(owner, None), _) => format!("{server} showed {owner} at {at}"),
+            (None, _, Some(member)) => format!("{server} did not show {member} at {at}"),
+            (None, _, None) => format!("{server} showed no owner at {at}"),
         }
     }
 }

@@ -73,7 +73,7 @@ impl<T> Latest<T> {
 
 impl<'a> Timeline<'a> {
     pub fn of(run: &'a FinishedRun) -> Self {
-        let ops = ops::pair(&run.events);
+        let ops = ops::pair(&run.events, run.naming());
         let faults = RecordedFaults::of(&run.events);
         let (views, reports) = observations(&run.events);
         let leases = leases::of(&run.events);

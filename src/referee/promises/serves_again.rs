@@ -55,7 +55,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         outage.calls.push(call);
         if lasts(&outage, bounds.convergence.max(bounds.election)) {
             found.entry(id).or_insert_with(|| {
-                let text = format!("{} gave no result although no fault was in force", describe(id, &outage));
+                let text = format!("{} gave no result although no fault was in force", describe(timeline, id, &outage));
                 Violation::new("", text, outage.span, outage.calls.iter().copied().take(CALLS_MIN).chain([call]))
             });
         }
@@ -64,7 +64,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     let violations = failed_starts(timeline).chain(found.into_values());
     let mut judgement = Judgement::new(called.len(), violations.collect());
     let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
-    judgement.doubt = at_end.map(|(id, outage)| format!("the last {} gave no result", describe(*id, outage)));
+    judgement.doubt = at_end.map(|(id, outage)| format!("the last {} gave no result", describe(timeline, *id, outage)));
     judgement
 }
 
@@ -72,14 +72,20 @@ fn judge(timeline: &Timeline) -> Judgement {
 fn failed_starts(timeline: &Timeline) -> impl Iterator<Item = Violation> {
     let faults = timeline.faults.felt().filter(|fault| fault.end_detail.contains(NOT_STARTED));
     faults.map(|fault| {
-        let text = format!("after {}, {}", fault.kind, fault.end_detail);
+        let mut text = format!("after {}, {}", fault.kind, fault.end_detail);
+        // The history refers to servers by their ids.
+        for node in &fault.nodes {
+            let named = format!("{} {NOT_STARTED}", timeline.run.server_name(*node));
+            text = text.replace(&format!("server {node} {NOT_STARTED}"), &named);
+        }
         Violation::new("", text, fault.felt(timeline.run_end()), [])
     })
 }
 
-fn describe((node, writes): (NodeId, bool), outage: &Outage) -> String {
+fn describe(timeline: &Timeline, (node, writes): (NodeId, bool), outage: &Outage) -> String {
     let calls = plural(outage.calls.len(), if writes { "write" } else { "read" });
-    format!("{calls} at server {node} from {} to {}", seconds(outage.span.from), seconds(outage.span.to))
+    let server = timeline.run.server_name(node);
+    format!("{calls} at {server} from {} to {}", seconds(outage.span.from), seconds(outage.span.to))
 }
 
 #[cfg(test)]

@@ -91,6 +91,8 @@ struct System<'a> {
     headline: String,
     notes: Vec<String>,
     nodes: &'a [u64],
+    /// Names of `nodes`, in the same order.
+    server_names: Vec<String>,
     promises: &'a [JudgedPromise],
     faults: &'a [FaultFound],
     stalls: &'a [(f64, f64)],
@@ -177,6 +179,7 @@ fn system<'a>(
         headline: prose::headline(found),
         notes: prose::notes(run, found),
         nodes: &run.header.nodes,
+        server_names: run.header.nodes.iter().map(|node| run.server_name(*node)).collect(),
         promises: &found.promises,
         faults: &found.faults,
         stalls: &found.stalls_ms,

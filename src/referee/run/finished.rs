@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::history::{Header, HistoryEvent};
-use super::system::{Abilities, Promises};
+use super::system::{Abilities, MAELSTROM_NAMES, Promises};
 
 /// All runs of one comparison, made under one resolved schedule.
 #[derive(Clone, Debug)]
@@ -55,6 +56,31 @@ pub struct FinishedRun {
 impl FinishedRun {
     pub fn fact(&self, what: &str) -> Option<&str> {
         self.facts.iter().find(|fact| fact.what == what).map(|fact| fact.value.as_str())
+    }
+
+    pub(crate) fn naming(&self) -> ServerNaming {
+        if self.fact(MAELSTROM_NAMES).is_some() { ServerNaming::Maelstrom } else { ServerNaming::Numbered }
+    }
+
+    /// Returns the name of a server in reports: `server 1`, or `n0` for a Maelstrom node.
+    pub fn server_name(&self, node: NodeId) -> String {
+        self.naming().name(node)
+    }
+}
+
+/// The way in which reports refer to servers. Node ids begin at 1 in every system.
+#[derive(Clone, Copy, Debug)]
+pub enum ServerNaming {
+    Numbered,
+    Maelstrom,
+}
+
+impl ServerNaming {
+    pub fn name(self, node: NodeId) -> String {
+        match self {
+            Self::Numbered => format!("server {node}"),
+            Self::Maelstrom => format!("n{}", node.saturating_sub(1)),
+        }
     }
 }
 

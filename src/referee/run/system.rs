@@ -70,6 +70,9 @@ pub const ABOUT: &str = "about";
 /// Name of the fact with the number of servers, if the other nodes are only their clients.
 pub const SERVERS: &str = "nodes that run a server";
 
+/// Name of the fact whose presence says that servers 1, 2, … are called `n0`, `n1`, ….
+pub const MAELSTROM_NAMES: &str = "node names as in Maelstrom";
+
 /// Name of the fact with the time that an adapter adds to each call.
 pub const ADAPTER_TIME: &str = "its adapter adds";
 

@@ -2,7 +2,7 @@
 
 import { byId, html } from "../../../web/dom.js";
 import { formatSeconds } from "../../../web/format.js";
-import { chartView, report } from "./data.js";
+import { chartView, report, shortServerName } from "./data.js";
 import { chooseName, chooseTime, selection } from "./first_screen.js";
 
 const ANOMALIES = report.systems.flatMap((system) => system.anomalies.list.map((anomaly) => ({ system, ...anomaly })));
@@ -62,7 +62,7 @@ function callTable(anomaly) {
       "tr",
       culprit ? { class: "culprit" } : {},
       html("td", {}, String(call.process)),
-      html("td", {}, call.node === null ? "" : String(call.node)),
+      html("td", {}, call.node === null ? "" : shortServerName(anomaly.system, call.node)),
       html("td", {}, formatSeconds(call.from, 3)),
       html("td", {}, call.to === null ? "unknown" : formatSeconds(call.to, 3)),
       html("td", { class: "gantt" }, bar),

@@ -141,7 +141,7 @@ function showTooltip(chart, t, y, at) {
   );
   const lines = chart.describe(t, y, chart);
   tooltip.replaceChildren(html("b", {}, `${formatSeconds(t, 2)} · ${chart.system.name}`));
-  for (const line of [...lines, ...faults.map((fault) => `fault: ${faultTitle(fault)}`)])
+  for (const line of [...lines, ...faults.map((fault) => `fault: ${faultTitle(chart.system, fault)}`)])
     tooltip.append(html("div", {}, line));
   tooltip.hidden = false;
   const size = tooltip.getBoundingClientRect();

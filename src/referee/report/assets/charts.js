@@ -2,14 +2,15 @@
 
 import { byId } from "../../../web/dom.js";
 import { formatDuration, formatSeconds, plural } from "../../../web/format.js";
-import { faultTitle, isCompact, report, serverList } from "./data.js";
+import { faultTitle, isCompact, report, serverList, serverName, shortServerName } from "./data.js";
 import { addChart, addSvg, rectPath, scaled, truncate } from "./chart_frame.js";
 
 /** Returns the sides of a cut, such as `["1 2", "3 4 5"]`, or null if they overlap. */
-function sidesOf(fault, nodes) {
+function sidesOf(fault, system) {
+  const { nodes } = system;
   const cut = new Set(fault.cut.map(([a, b]) => `${a}-${b}`));
   const reach = (a) => nodes.filter((b) => a === b || (!cut.has(`${a}-${b}`) && !cut.has(`${b}-${a}`)));
-  const texts = new Map(nodes.map((n) => [n, reach(n).join(" ")]));
+  const texts = new Map(nodes.map((n) => [n, reach(n).map((id) => shortServerName(system, id)).join(" ")]));
   const distinct = [...new Set(texts.values())];
   const total = distinct.reduce((sum, text) => sum + text.split(" ").length, 0);
   return total === nodes.length ? distinct : null;
@@ -20,7 +21,7 @@ function groupByFaults() {
   const groups = new Map();
   for (const system of report.systems) {
     const systems = JSON.stringify([
-      system.nodes,
+      system.server_names,
       system.faults.map((fault) => [fault.kind, fault.state, fault.cut, fault.nodes, fault.leader, Math.round(fault.from_ms / 500)]),
     ]);
     groups.set(systems, [...(groups.get(systems) || []), system]);
@@ -57,9 +58,9 @@ export function addFaultCharts() {
           addSvg(g, "rect", { class: "hatch", x: from, y, width: Math.max(2, to - from), height: 38, rx: 5 });
         const left = Math.max(0, from) + 7;
         const room = to - left - 5;
-        const sides = fault.cut.length ? sidesOf(fault, system.nodes) : null;
+        const sides = fault.cut.length ? sidesOf(fault, system) : null;
         const state = fault.state === "installed" ? "" : ` (${fault.state})`;
-        const small = fault.nodes.length ? serverList(fault.nodes) : sides ? sides.join(" | ") : fault.detail;
+        const small = fault.nodes.length ? serverList(system, fault.nodes) : sides ? sides.join(" | ") : fault.detail;
         addSvg(g, "text", { x: left, y: y + 16 }, truncate(fault.kind + state, room, 6.6));
         addSvg(g, "text", { x: left, y: y + 31, class: "small" }, truncate(small, room, 6));
       }
@@ -68,16 +69,16 @@ export function addFaultCharts() {
       system.faults
         .filter((fault) => fault.from_ms <= t && t <= (fault.to_ms ?? report.end))
         .flatMap((fault) => {
-          const sides = fault.cut.length ? sidesOf(fault, system.nodes) : null;
+          const sides = fault.cut.length ? sidesOf(fault, system) : null;
           return [
             sides ? `sides: ${sides.join(" | ")}` : null,
             fault.cut.length && !sides ? `${fault.cut.length} links cut` : null,
-            fault.leader === null ? null : `server ${fault.leader} led before the fault`,
+            fault.leader === null ? null : `${serverName(system, fault.leader)} led before the fault`,
             fault.detail || null,
           ].filter(Boolean);
         });
     const label = () =>
-      `Faults of ${system.name}: ${system.faults.map((fault) => `${faultTitle(fault)} from ${formatSeconds(fault.from_ms)}`).join("; ") || "none"}`;
+      `Faults of ${system.name}: ${system.faults.map((fault) => `${faultTitle(system, fault)} from ${formatSeconds(fault.from_ms)}`).join("; ") || "none"}`;
     const chart = addChart(
       byId("p-faults"),
       system,
@@ -124,13 +125,13 @@ export function addLeaderCharts() {
           chart.area,
           "text",
           { class: "leader-text", x: left, y: 16 + rowOf[n] * 22 },
-          truncate(`server ${id}`, Math.min(b, chart.width) - left),
+          truncate(serverName(system, id), Math.min(b, chart.width) - left),
         );
       });
     const describe = (t) =>
       system.leaders
         .filter(([, from, to]) => from <= t && t <= to)
-        .map(([id]) => `server ${id} reports itself as the leader`);
+        .map(([id]) => `${serverName(system, id)} reports itself as the leader`);
     addChart(
       byId("p-leaders"),
       system,
@@ -139,7 +140,7 @@ export function addLeaderCharts() {
       paint,
       describe,
       () =>
-        `Leaders of ${system.name}: ${system.leaders.map(([id, from]) => `server ${id} from ${formatSeconds(from)}`).join("; ")}`,
+        `Leaders of ${system.name}: ${system.leaders.map(([id, from]) => `${serverName(system, id)} from ${formatSeconds(from)}`).join("; ")}`,
     );
   }
 }

@@ -15,10 +15,18 @@ export const isTeachingModel = (system) => system.facts.some((fact) => fact.what
 
 export const faultEnd = (fault) => fault.to_ms ?? report.end;
 export const feltFaults = (system) => system.faults.filter((fault) => fault.state !== "skipped");
-export const serverList = (ids) => `${ids.length === 1 ? "server" : "servers"} ${ids.join(", ")}`;
 
-export function faultTitle(fault) {
+export const serverName = (system, id) => system.server_names[system.nodes.indexOf(id)] ?? "a server";
+/** Returns a server's name for lists and narrow columns: `1`, or `n0`. */
+export const shortServerName = (system, id) => serverName(system, id).replace(/^server /, "");
+
+export function serverList(system, ids) {
+  if (ids.length === 1) return serverName(system, ids[0]);
+  return `servers ${ids.map((id) => shortServerName(system, id)).join(", ")}`;
+}
+
+export function faultTitle(system, fault) {
   const state = fault.state === "installed" ? "" : ` (${fault.state})`;
-  const nodeList = fault.nodes.length ? ` ${serverList(fault.nodes)}` : "";
+  const nodeList = fault.nodes.length ? ` ${serverList(system, fault.nodes)}` : "";
   return `${fault.kind}${nodeList}${state}`;
 }

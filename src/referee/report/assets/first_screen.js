@@ -3,7 +3,7 @@
 import { byId, html } from "../../../web/dom.js";
 import { formatDuration, formatSeconds } from "../../../web/format.js";
 import { createTimeline } from "../../../web/timeline.js";
-import { faultEnd, feltFaults, isTeachingModel, report, serverList } from "./data.js";
+import { faultEnd, feltFaults, isTeachingModel, report, serverList, serverName } from "./data.js";
 
 /** Calls that a fault makes fail may begin this long before it. */
 const EARLY_MS = 200;
@@ -95,7 +95,7 @@ function fittingText(from, to, ...texts) {
 }
 
 /** Returns the bars of what a server showed, split where it answered no call or was stopped. */
-function ownerBars(id, shown, nameRows, silences, stops) {
+function ownerBars(server, shown, nameRows, silences, stops) {
   return shown.flatMap(([from, to, which]) => {
     const [owner, token] = nameRows.shown[which];
     const inside = [...silences, ...stops].flatMap((bar) => [bar.from, bar.to]).filter((at) => from < at && at < to);
@@ -104,10 +104,10 @@ function ownerBars(id, shown, nameRows, silences, stops) {
       const since = edges[at];
       if (stops.some((stop) => stop.from <= since && until <= stop.to)) return [];
       const when = `${owner}, token ${token}, from ${formatSeconds(since, 2)} to ${formatSeconds(until, 2)}`;
-      const bar = { from: since, to: until, owner: clientOf(owner), title: `server ${id} shows ${when}` };
+      const bar = { from: since, to: until, owner: clientOf(owner), title: `${server} shows ${when}` };
       const silence = silences.find((other) => other.from <= since && until <= other.to);
       if (!silence) return bar;
-      const title = `the own view of server ${id} has ${when}. It may be stale, and no client gets it: ${silence.calls}`;
+      const title = `the own view of ${server} has ${when}. It may be stale, and no client gets it: ${silence.calls}`;
       const text = fittingText(since, until, `${bar.owner}: own view, not served`, "not served");
       return { ...bar, kind: "unserved", text, title };
     });
@@ -116,6 +116,7 @@ function ownerBars(id, shown, nameRows, silences, stops) {
 
 function serverRows(system, nameRows, cut) {
   const rows = system.nodes.map((id, at) => {
+    const server = serverName(system, id);
     const isSmall = cut?.small_side.includes(id);
     // The large side can have a leader, and serves nothing until it has elected one.
     const elects = ({ from, to }) =>
@@ -127,7 +128,7 @@ function serverRows(system, nameRows, cut) {
     const stopped = feltFaults(system)
       .filter((fault) => fault.stops && fault.nodes.includes(id))
       .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "silent", text: `stopped: ${fault.kind}` }));
-    const owned = ownerBars(id, nameRows?.nodes[at] ?? [], nameRows, system.silent[at], stopped);
+    const owned = ownerBars(server, nameRows?.nodes[at] ?? [], nameRows, system.silent[at], stopped);
     const silent = system.silent[at].map((silence) => {
       const words = elects(silence) ? ["no leader yet", "election"] : [silence.calls, "no service"];
       // An owner's bar covers this one, and so do the marks of calls.
@@ -135,12 +136,12 @@ function serverRows(system, nameRows, cut) {
       const text = covered
         ? fittingText(silence.from, covered.from, ...words, "")
         : fittingText(silence.from, silence.to, ...words);
-      const title = `server ${id} serves no call: ${silence.calls}`;
+      const title = `${server} serves no call: ${silence.calls}`;
       return { ...silence, kind: "silent", text: selection.detailed ? "" : text, title };
     });
     const bars = [...silent, ...owned, ...stopped];
     const marks = selection.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
-    return { name: `server ${id}`, side: cut ? (isSmall ? "small side" : "large side") : "", bars, marks };
+    return { name: server, side: cut ? (isSmall ? "small side" : "large side") : "", bars, marks };
   });
   // The small side comes first.
   return rows.sort((a, b) => b.side.localeCompare(a.side));
@@ -158,7 +159,7 @@ function callMark([at, , outcome, isRead]) {
 function smallSideRows(system, cut) {
   const bars = visibleCuts(system)
     .filter((fault) => !cut && fault.small_side.length)
-    .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "plain", text: serverList(fault.small_side) }));
+    .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "plain", text: serverList(system, fault.small_side) }));
   return bars.length ? [{ name: "small side", side: "", bars }] : [];
 }
 

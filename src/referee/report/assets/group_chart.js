@@ -2,7 +2,7 @@
 
 import { byId, html } from "../../../web/dom.js";
 import { plural } from "../../../web/format.js";
-import { chartView, isCompact, report } from "./data.js";
+import { chartView, isCompact, report, serverName } from "./data.js";
 import { addChart, addSvg, drawCharts, rectPath } from "./chart_frame.js";
 
 const ROW_HEIGHT = isCompact ? 17 : 24;
@@ -35,7 +35,7 @@ export function addGroupCharts() {
           chart.svg,
           "text",
           { x: chart.left - 8, y: rowY(at) + ROW_HEIGHT - 8 + (isCompact ? 3 : 0), "text-anchor": "end" },
-          `server ${id}`,
+          serverName(system, id),
         );
         addSvg(chart.area, "rect", {
           class: "track",
@@ -80,8 +80,8 @@ export function addGroupCharts() {
       system.nodes.map((id, at) => {
         const found = groupRowsOf(system)?.nodes[at].find(([from, to]) => from <= t && t <= to);
         const isSilent = system.silent[at].some(({ from, to }) => from <= t && t <= to);
-        if (!found) return `server ${id}: not observed`;
-        return `server ${id}: ${plural(found[2], "member")}${isSilent ? " in its own view, not served" : ""}`;
+        if (!found) return `${serverName(system, id)}: not observed`;
+        return `${serverName(system, id)}: ${plural(found[2], "member")}${isSilent ? " in its own view, not served" : ""}`;
       });
     const label = () => {
       const last = (groupRowsOf(system)?.nodes ?? []).map((stretches) => stretches[stretches.length - 1]?.[2] ?? 0);

@@ -239,6 +239,7 @@ impl Running for MaelstromCluster {
 
     async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
         let mut facts = vec![("program", self.command.clone())];
+        facts.push((crate::run::system::MAELSTROM_NAMES, "n0 is node 1 in the history and the schedule".to_owned()));
         facts.push(("its links are cut", "by the referee, which passes each line on".to_owned()));
         match self.workload {
             MaelstromWorkload::Broadcast => facts.push((ABOUT, "a node for Maelstrom's broadcast".to_owned())),
