@@ -11,7 +11,7 @@ use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome}
 use crate::analysis::words::plural;
 use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::FinishedRun;
-use crate::run::system::MODEL;
+use crate::run::system::{MODEL, interruption_fact};
 
 /// Returns the promises that count, and have this verdict.
 pub(super) fn with_verdict(found: &Findings, verdict: Verdict) -> impl Iterator<Item = &JudgedPromise> {
@@ -119,6 +119,12 @@ fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
         }
         InterruptionOutcome::Overwritten { by } => {
             format!("A cut interrupted the registration of {name} by {owner}, and {by} got the name instead.")
+        }
+    });
+    let sentences = sentences.zip(&examples).map(|(sentence, example)| {
+        match run.fact(&interruption_fact(&example.name, &example.owner)) {
+            Some(message) => format!("{sentence} {message}"),
+            None => sentence,
         }
     });
     (!examples.is_empty()).then(|| sentences.collect::<Vec<_>>().join(" "))

@@ -58,6 +58,12 @@ pub enum CorruptionOutcome {
 /// Name of the fact with the protocol that a teaching model shows. The summary calls the system so.
 pub const MODEL: &str = "teaching model";
 
+/// Returns the name of the fact in which a teaching model says, in a sentence, at which message a
+/// partition interrupted this registration.
+pub fn interruption_fact(name: &str, owner: &str) -> String {
+    format!("registration of {name} by {owner}")
+}
+
 /// Name of facts about problems that are no broken promise. The terminal shows them too.
 pub const WARNING: &str = "the referee warns";
 

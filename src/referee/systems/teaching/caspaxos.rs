@@ -226,6 +226,17 @@ impl CasPaxos {
 impl Protocol for CasPaxos {
     type Message = Message;
 
+    fn message_name(message: &Message) -> &'static str {
+        match message {
+            Message::Prepare { .. } => "prepare",
+            Message::Promise { .. } => "promise",
+            Message::Accept { .. } => "accept",
+            Message::Accepted { .. } => "accepted",
+            Message::Conflict { .. } => "conflict",
+            Message::Chosen(_) => "chosen",
+        }
+    }
+
     fn id(&self) -> NodeId {
         self.me
     }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use super::protocol::{Answer, CallId, Outbox, Protocol, TICK};
 use crate::run::faults::active::{BrokenLinks, DirectedLink};
 use crate::run::history::{Conflict, Operation, View};
-use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient};
+use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient, interruption_fact};
 use crate::systems::calls::{Change, answered};
 
 /// Messages after which a cut can fall: the longest protocol has five in a row.
@@ -52,7 +52,10 @@ struct Network<M> {
     inboxes: BTreeMap<NodeId, UnboundedSender<Input<M>>>,
     cut: BTreeSet<DirectedLink>,
     calls: CallId,
-    registrations: BTreeSet<CallId>,
+    /// All registrations, each with the name of the fact that would report its interruption.
+    registrations: BTreeMap<CallId, String>,
+    /// Number and name of the first message that each interrupted registration lost.
+    first_dropped: BTreeMap<CallId, (u32, &'static str)>,
     /// True while the cut still hits registrations that it meets.
     falling: bool,
     /// Registrations that the cut hit, and how many of their messages get through.
@@ -64,8 +67,8 @@ type SharedNetwork<M> = Arc<Mutex<Network<M>>>;
 impl<M> Network<M> {
     fn call(&mut self, node: NodeId, name: &str, change: Change, answer: oneshot::Sender<Answer>) {
         self.calls += 1;
-        if let Change::Register(_) = change {
-            self.registrations.insert(self.calls);
+        if let Change::Register(owner) = &change {
+            self.registrations.insert(self.calls, interruption_fact(name, owner));
         }
         let _ = match self.inboxes.get(&node) {
             Some(inbox) => inbox.send(Input::Call { call: self.calls, name: name.to_owned(), change, answer }).is_ok(),
@@ -73,8 +76,11 @@ impl<M> Network<M> {
         };
     }
 
-    fn send(&mut self, (from, to): DirectedLink, call: CallId, place: u32, message: M) {
+    fn send(&mut self, (from, to): DirectedLink, call: CallId, place: u32, message: M, kind: &'static str) {
         if self.cut.contains(&(from, to)) && !self.gets_through(call, place) {
+            if self.hit.get(&call).is_some_and(|last| place == last + 1) {
+                self.first_dropped.entry(call).or_insert((place, kind));
+            }
             return;
         }
         if let Some(inbox) = self.inboxes.get(&to) {
@@ -83,7 +89,7 @@ impl<M> Network<M> {
     }
 
     fn gets_through(&mut self, call: CallId, place: u32) -> bool {
-        if self.falling && self.registrations.contains(&call) {
+        if self.falling && self.registrations.contains_key(&call) {
             let next = self.hit.len() as u32 % PLACES + 1;
             self.hit.entry(call).or_insert(next);
         }
@@ -117,7 +123,8 @@ impl<P: Protocol> Cluster<P> {
             inboxes: BTreeMap::new(),
             cut: BTreeSet::new(),
             calls: 0,
-            registrations: BTreeSet::new(),
+            registrations: BTreeMap::new(),
+            first_dropped: BTreeMap::new(),
             falling: false,
             hit: BTreeMap::new(),
         };
@@ -172,7 +179,8 @@ async fn serve<P: Protocol>(
         };
         let Outbox { messages, answers } = out;
         for (to, call, message) in messages {
-            lock(&network).send((me, to), call, place, message);
+            let kind = P::message_name(&message);
+            lock(&network).send((me, to), call, place, message, kind);
         }
         for (call, answer) in answers {
             if let Some(caller) = callers.remove(&call) {
@@ -194,7 +202,14 @@ impl<P: Protocol> Running for Cluster<P> {
     }
 
     async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
-        Ok(vec![(MODEL.to_owned(), format!("{}; in memory, not for use", self.about))])
+        let mut facts = vec![(MODEL.to_owned(), format!("{}; in memory, not for use", self.about))];
+        let network = lock(&self.network);
+        for (call, (place, kind)) in &network.first_dropped {
+            let last = place - 1;
+            let text = format!("The partition began after message {last}, so message {place} ({kind}) did not cross it.");
+            facts.push((network.registrations[call].clone(), text));
+        }
+        Ok(facts)
     }
 
     /// Returns when the cut has met its registrations, or there were too few.

@@ -222,6 +222,18 @@ fn locked(name: &str) -> String {
 impl Protocol for Site {
     type Message = Message;
 
+    fn message_name(message: &Message) -> &'static str {
+        match message {
+            Message::VoteRequest { .. } => "vote request",
+            Message::Yes | Message::No => "vote",
+            Message::Enter(State::PreCommitted) => "pre-commit",
+            Message::Enter(State::Uncertain) => "pre-abort",
+            Message::Ack => "acknowledgement",
+            Message::Outcome(Outcome::Commit) => "commit",
+            Message::Outcome(Outcome::Abort) => "abort",
+        }
+    }
+
     fn id(&self) -> NodeId {
         self.me
     }

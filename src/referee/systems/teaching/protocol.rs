@@ -50,6 +50,8 @@ impl<M: Clone> Outbox<M> {
 pub(super) trait Protocol: Send + Sized + 'static {
     type Message: Clone + Send + 'static;
 
+    /// Returns the name that the protocol's paper has for a message.
+    fn message_name(message: &Self::Message) -> &'static str;
     fn id(&self) -> NodeId;
     /// Begins a client's call.
     fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Self::Message>);
