@@ -98,7 +98,7 @@ pub mod export {
 #[doc(hidden)]
 pub mod internals {
     pub use crate::run::history::ANSWER_DROPPED;
-    pub use crate::run::system::{LOCKED, MAELSTROM_NAMES, MODEL};
+    pub use crate::run::system::{LOCKED, MAELSTROM_NAMES, MODEL, interruption_fact};
     pub use crate::run::workload::recorder::Recorder;
     pub use crate::saved::write_history;
 

@@ -83,7 +83,7 @@ const fitBarLabels = (track) => {
  *   rows       [{ name, side, bars, marks }]; rows of one side are adjacent
  *     bars       [{ from, to, owner, kind, text, title }]
  *                kind: "" (certainly the owner), "uncertain", or "silent" (no answer)
- *     marks      [{ at, sign, title }]
+ *     marks      [{ at, sign, kind, title }]
  *   cuts       [{ from, to, text }]; the text is written on a line between the first two sides
  *   notes      [{ from, to, text, kind }] above the rows; kind: "two-owners" or "resolved"
  *
@@ -119,8 +119,8 @@ export function createTimeline(container, data) {
     element.title = title;
     return element;
   };
-  const mark = ({ at, sign, title = "" }) => {
-    const element = place(div("mark", sign), at);
+  const mark = ({ at, sign, kind = "", title = "" }) => {
+    const element = place(div(`mark ${kind}`, sign), at);
     element.title = title;
     return element;
   };

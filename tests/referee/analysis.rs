@@ -50,7 +50,10 @@ fn a_read_that_misses_an_acknowledged_name_is_not_linearizable() {
     assert_eq!(verdict(&found, "linearizable-names"), Violated);
     assert_eq!(found.verdict, Violated);
     let violation = &found.promise("linearizable-names").unwrap().violations[0];
-    assert_eq!(violation.to_string(), "x: whereis x: nobody, but the calls before it leave only this: a (token 1)");
+    assert_eq!(
+        violation.to_string(),
+        "x: the response was “whereis x: nobody”, but after the earlier requests the owner must have been a (token 1)"
+    );
 }
 
 #[test]

@@ -276,6 +276,17 @@ impl History {
                 };
                 Some((format!("up to {}", time(self.longest_disagreement()?)), note))
             }
+            // The mutations of the guarantee `fresh-reads` test which reads are stale.
+            "Stale reads" => {
+                let reads = self.calls.iter().filter(|call| ["whereis", "members"].contains(&call.f.as_str()));
+                let answered = reads.filter(|call| call.end == "answered").count();
+                let promise = list(&self.report["promises"]).iter().find(|promise| promise["id"] == "fresh-reads")?;
+                let age = time(self.report["stale_reads"]["age_max_ms"].as_f64()?);
+                match number(&promise["violations"]) {
+                    0 => alone(format!("0 of {answered}")),
+                    stale => Some((format!("{stale} of {answered}"), format!("up to {age} old"))),
+                }
+            }
             "Median call, no fault" => {
                 let times = self.latency(false);
                 Some((percentile(&times, 50), format!("of {} answered calls", times.len())))
@@ -385,17 +396,22 @@ fn the_opening_is_true_of_the_history() {
     }
     assert!(cp.calls_of("small side").iter().all(|call| call.end != "answered") && cp.two_owners().is_none());
     assert!(ap.calls.iter().all(|call| call.end == "answered" || ap.period(call) == "not counted"));
+    for Fault { times, .. } in cp.faults.iter().filter(|fault| fault.killed.is_empty()) {
+        let mut writes = cp.calls_of("large side").into_iter().filter(|call| is_write(call));
+        assert!(writes.any(|call| call.end == "answered" && (times[1]..times[2]).contains(&call.to)));
+    }
     let (names, longest) = ap.two_owners().expect("both sides granted names");
     let opening = format!(
-        "Three servers, cut in two twice, and a minority killed. cp served no call on the small side, and no name had two \
-         owners. ap answered every call to servers that were up, {names} names had two owners for up to {}, and servers \
+        "Three servers, cut in two twice, and a minority killed. cp kept working where it had a majority, served no call \
+         on the small side, and no name had two owners. ap answered every call to servers that were up, \
+         {names} names had two owners for up to {}, and servers \
          disagreed about group members for up to {}.",
         time(longest),
         time(ap.longest_disagreement().expect("both sides took members"))
     );
     assert_eq!(report["summary"], opening);
     let terminal = terminal_table(judged(), 100);
-    assert!(terminal.replace('\n', " ").starts_with(&opening));
+    assert!(terminal.replace('\n', " ").starts_with(&format!("{opening}  Use cp for ")));
     let row = terminal.lines().find(|line| line.contains("This run was")).expect("a row");
     assert_eq!(row.split(['│', '┆']).map(str::trim).collect::<Vec<_>>()[2..4], ["linearizable", "not linearizable"]);
 }

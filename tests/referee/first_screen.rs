@@ -60,13 +60,16 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     let (cp, ap) = (text("cp").await, text("ap").await);
     assert!(cp.contains("refuses without a majority") && cp.contains("no connection"), "{cp}");
     assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
+    assert!(cp.contains("no client got a stale list"), "{cp}");
+    let advice = browser.eval("document.getElementById('advice').innerText").await.to_string();
+    assert!(advice.contains("Use cp for ") && advice.contains("Use ap where "), "{advice}");
     // Both hold different lists of members, but only clients of `ap` get them.
     let lists = async |system: &str| {
         let bars = format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
         browser.eval(&format!("{bars}.map((bar) => bar.title)")).await.to_string()
     };
     let (cp, ap) = (lists("cp").await, lists("ap").await);
-    assert!(cp.contains("lists differ for ") && cp.contains("no client gets an old one"), "{cp}");
+    assert_eq!(cp, "[]");
     assert!(ap.contains("lists differ for ") && !ap.contains(';'), "{ap}");
     // Over the whole run, rows have sides only if these are the same in every cut.
     browser.eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]").await;
@@ -89,7 +92,7 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     let files = report_files(&judge(set));
     let summary = files.json["summary"].as_str().expect("a text");
     assert!(
-        summary.contains(" cp and etcd served no call ") && summary.contains(" ap answered every call "),
+        summary.contains(" cp and etcd kept working ") && summary.contains(" ap answered every call "),
         "{summary}"
     );
 }
@@ -118,8 +121,9 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
     let files = report_files(&judged);
     assert_eq!(
         files.json["summary"],
-        "Five servers, cut in two. 2pc acknowledged no write on either side, and no name had two owners. \
-         3pc acknowledged no write on either side, no name had two owners, and 1 name or group still differed between \
+        "3pc returned data that no accepted request can have written. \
+         Five servers, cut in two. 2pc blocked new writes on both sides, and no name had two owners. \
+         3pc blocked new writes on both sides, and 1 name or group still differed between \
          servers at the end."
     );
     let terminal = terminal_table(&judged, 120);

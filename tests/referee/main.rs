@@ -25,6 +25,7 @@ mod other_systems;
 mod own_systems;
 mod page;
 mod partition_sides;
+mod problems;
 mod reference;
 mod report;
 mod run_directories;

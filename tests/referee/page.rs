@@ -308,14 +308,13 @@ async fn the_promises_fit_on_one_screen_with_their_legend_and_evidence() {
     assert_eq!(browser.eval(unexplained).await, json!(0));
     // A count is that of the run, not that of the sample on the page.
     let stale = judged().findings[1].promise("fresh-reads").expect("it is judged");
-    let all: usize = judged().findings.iter().flat_map(|found| &found.promises).map(|p| p.violations.len()).sum();
     let text = async |id: &str| browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string();
     let detail = text("detail").await;
     assert!(
         detail.contains(stale.rule) && detail.contains(&format!("The first 20 of {}:", stale.violations.len())),
         "{detail}"
     );
-    assert!(text("anomalies-found").await.starts_with(&format!("\"{all} found, none against a promise")));
+    assert!(text("anomalies-found").await.starts_with("\"none found; "));
     browser.click("#detail button").await;
     assert!(text("anomaly-count").await.ends_with(&format!(" 20 of {}\"", stale.violations.len())));
     browser.close().await;

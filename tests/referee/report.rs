@@ -106,11 +106,9 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
     for width in [60, 80, 120] {
         let text = terminal_table(&judged, width);
         let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(
-            flat.starts_with("Three servers, cut in two twice, and a minority killed. cp served no call "),
-            "{text}"
-        );
-        for words in ["ap: broke ", "Never two owners at once: these are the first 3 of ", "etcd: skipped"] {
+        assert!(flat.starts_with("✗ ap "), "{text}");
+        let summary = "Three servers, cut in two twice, and a minority killed. cp kept working ";
+        for words in ["Shortest counterexample to ", summary, "etcd: skipped"] {
             assert!(flat.contains(words), "{words} is not in\n{text}");
         }
         assert!(text.lines().all(|line| line.chars().count() <= width.into()), "{text}");

@@ -64,6 +64,9 @@ async fn cut_half_way(system: &str, answers: [&str; 4], on_the_other_side: [&str
     running.set_links(&BrokenLinks::default()).await.unwrap();
     assert_eq!(seen().await, after_the_heal, "{system}: node 2, after the heal");
     let node_1 = [whereis(running, 1, "a").await, whereis(running, 1, "b").await];
+    let facts = running.facts().await.unwrap();
+    let (_, second) = facts.iter().find(|(what, _)| what == "registration of b by b's").expect("it was interrupted");
+    assert!(second.contains("after message 2, so message 3 ("), "{second}");
     let split = system == "3pc";
     assert_eq!(node_1, ["free", if split { "held" } else { after_the_heal[1] }], "{system}: node 1, after the heal");
 }
@@ -99,12 +102,14 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     // In the terminal, lines can break between any two words.
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
-        " caspaxos served no call on the small side, and no name had two owners.",
+        " caspaxos kept working where it had a majority, served no call on the small side, and no name had two owners.",
         " ap answered every call, ",
-        " 2pc acknowledged no write on either side, and no name had two owners.",
-        " 3pc acknowledged no write on either side, ",
+        " 2pc blocked new writes on both sides, and no name had two owners.",
+        " 3pc blocked new writes on both sides, ",
         " still differed between servers at the end.",
         " 2pc: A cut left the registration of ",
+        "✗ 3pc had a split brain: ",
+        " after message 2, so message 3 (pre-commit) did not cross it.",
         " 3pc: A cut split the registration of ",
     ] {
         assert!(words.contains(wanted), "{wanted} is not in\n{printed}");

@@ -172,7 +172,8 @@ pub fn find(timeline: &Timeline) -> Availability {
     Availability { periods, dropped, seconds, write_gaps: write_gaps(timeline) }
 }
 
-fn is_write(op: &ClientOp) -> bool {
+/// Returns whether the request changed something, or tried to and failed.
+pub fn is_write(op: &ClientOp) -> bool {
     op.writes() && (op.outcome != OpOutcome::Ok || op.changes() || op.key() == ObjectKey::Other)
 }
 

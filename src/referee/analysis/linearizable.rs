@@ -12,7 +12,7 @@ use crate::checker::names::{self, NameCall};
 use crate::checker::registers::{self, KeyedRegisterCall};
 use crate::checker::{Budget, CheckResult, Counterexample};
 use crate::formats::own;
-use crate::run::history::Operation;
+use crate::run::history::{ObjectKey, Operation};
 
 /// Steps of each engine for one name or group, so that the verdict is the same on every machine.
 /// They take about a second at worst.
@@ -106,13 +106,20 @@ fn result<C>(timeline: &Timeline, (calls, ops): KeyCalls<C>, check: fn(&[C], &Bu
 /// Explains a counterexample: the call that no order explains, and the states before it.
 pub fn reason(culprit: &ClientOp, states_before: &[String]) -> String {
     let states = match states_before {
-        [] => "and no order of the calls before it explains that".to_owned(),
-        states => format!("but the calls before it leave only this: {}", states.join(", or ")),
+        [] => "but no order of the earlier requests explains that response".to_owned(),
+        states => {
+            let subject = match culprit.key() {
+                ObjectKey::Name(_) => "the owner",
+                ObjectKey::Group(_) => "the members",
+                _ => "the state",
+            };
+            format!("but after the earlier requests {subject} must have been {}", states.join(" or "))
+        }
     };
     // The states do not show their revisions.
     let revision = match culprit.operation {
         Operation::Members { result: Some(list), .. } if list.revision.is_some() => "; the revision has to fit, too",
         _ => "",
     };
-    format!("{}, {states}{revision}", culprit.describe())
+    format!("the response was “{}”, {states}{revision}", culprit.describe())
 }

@@ -190,7 +190,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Returns the answered reads of the key at core nodes that began at `from` or later.
-    fn last_reads<'s>(&'s self, key: ObjectKey<'s>, from: u64) -> impl Iterator<Item = &'s ClientOp<'a>> {
+    pub fn last_reads<'s>(&'s self, key: ObjectKey<'s>, from: u64) -> impl Iterator<Item = &'s ClientOp<'a>> {
         let of_key = self.reads.get(&key).map_or(&[][..], Vec::as_slice);
         let begin = of_key.partition_point(|at| self.ops[*at].invoked < from);
         let ops = of_key[begin..].iter().map(|at| &self.ops[*at]);

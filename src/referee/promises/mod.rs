@@ -6,6 +6,7 @@
 //! - `entry_edits`: places and changes that several of these tests share
 //!
 //! To add a promise, write a file with a `PROMISE` and a `tests::MUTATIONS`, and name it below.
+//! Then say in `report/diagnosis.rs` what a violation means.
 
 #[cfg(test)]
 mod entry_edits;
@@ -67,6 +68,11 @@ promises! {
     digests_match,
     watch_exact,
     watch_view,
+}
+
+#[cfg(test)]
+pub fn ids() -> impl Iterator<Item = &'static str> {
+    ALL.iter().map(|promise| promise.id)
 }
 
 /// Judges all promises that are about something which the run's system has.

@@ -11,6 +11,7 @@ use super::JudgedRuns;
 use super::findings::Findings;
 use crate::analysis::availability::{OutcomeCount, Period, PeriodCounts};
 use crate::analysis::latency::Quantiles;
+use crate::analysis::stale::StaleReads;
 use crate::analysis::words::plural;
 
 /// Time before the last observation within which a difference counts as seen until the end.
@@ -77,9 +78,9 @@ pub(super) const FIRST: &[Figure] = &[
         },
     },
     Figure {
-        title: "Servers disagree about members",
-        rule: "The longest time in which one server’s own list of a group had a member that another’s lacked. Servers are observed a few times a second, so short times are missed, and the true time can be half a second longer. If reads are linearizable, or a server refuses them, no client gets its old list.",
-        measure: disagreement,
+        title: "Stale reads",
+        rule: "Reads that missed a write which had been acknowledged before they began. A read’s age is the time since that acknowledgement.",
+        measure: stale_reads,
     },
     Figure {
         title: "Median call, no fault",
@@ -130,6 +131,11 @@ pub(super) const MORE: &[Figure] = &[
         title: "Longest pause of writes",
         rule: "The longest time around a fault in which no server acknowledged a write.",
         measure: |found| measured(duration(longest(found.availability.write_gaps.iter().map(|gap| gap.gap_ms))?), ""),
+    },
+    Figure {
+        title: "Servers disagree about members",
+        rule: "The longest time in which one server’s own list of a group had a member that another’s lacked. Servers are observed a few times a second, so short times are missed, and the true time can be half a second longer. If reads are linearizable, or a server refuses them, no client gets its old list.",
+        measure: disagreement,
     },
     Figure {
         title: "Conflict records",
@@ -195,6 +201,12 @@ pub(super) fn some_cuts_without_ack(side: PeriodCounts) -> Option<String> {
 pub(super) fn failures(count: OutcomeCount) -> String {
     let kinds = [(count.refused, "refused"), (count.unknown, "unknown"), (count.no_answer, "got no answer")];
     kinds.iter().filter(|(n, _)| *n > 0).map(|(n, words)| format!("{n} {words}")).collect::<Vec<_>>().join(", ")
+}
+
+fn stale_reads(found: &Findings) -> Option<Measured> {
+    let StaleReads { reads, stale, age_max_ms, .. } = found.stale_reads;
+    let age = if stale > 0 { format!("up to {} old", duration(age_max_ms)) } else { String::new() };
+    measured(format!("{stale} of {reads}"), age).filter(|_| reads > 0)
 }
 
 fn disagreement(found: &Findings) -> Option<Measured> {

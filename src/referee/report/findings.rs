@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use quorate_api::NodeId;
 use serde::Serialize;
 
+use super::diagnosis::{self, Problem};
 use crate::analysis::availability::{self, Availability};
 use crate::analysis::conflicts::{self, ConflictFindings};
 use crate::analysis::convergence::{self, Convergence};
@@ -29,6 +30,8 @@ pub struct Findings {
     pub decides: bool,
     /// Worst verdict on the promises that count. With `doubts` it is at best unknown.
     pub verdict: Verdict,
+    /// Causes of the violated guarantees, the most fundamental one first.
+    pub problems: Vec<Problem>,
     pub promises: Vec<JudgedPromise>,
     /// Reasons why the run proves less than it should, such as a fault that never took hold.
     pub doubts: Vec<String>,
@@ -86,6 +89,16 @@ impl Findings {
         self.promises.iter().find(|promise| promise.id == id)
     }
 
+    /// Returns whether the system claims the guarantee with that id.
+    pub fn claims(&self, id: &str) -> bool {
+        self.promise(id).is_some_and(|promise| promise.promised)
+    }
+
+    /// Returns whether the system orders its writes, but allows reads to lag behind them.
+    pub fn allows_lagging_reads(&self) -> bool {
+        self.claims("linearizable-writes") && !self.claims("fresh-reads")
+    }
+
     pub fn has_names(&self) -> bool {
         self.promise("one-owner").is_some()
     }
@@ -132,6 +145,7 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         system: run.header.system.clone(),
         decides: run.decides,
         verdict: worst.unwrap_or(Verdict::Unknown).max(at_best),
+        problems: diagnosis::problems(&timeline, &promises),
         promises,
         doubts,
         operations: timeline.ops.len(),

@@ -49,6 +49,9 @@ pub(super) fn text(judged: &JudgedRuns) -> io::Result<String> {
         facts: &run.facts,
         findings,
     });
+    let problems = judged.findings.iter().filter_map(|found| found.problems.first());
+    let mut summary: Vec<String> = problems.map(|problem| problem.sentence.clone()).collect();
+    summary.push(Opening::of(judged).sentence());
     let report = Report {
         format: 1,
         version: &set.version,
@@ -56,7 +59,7 @@ pub(super) fn text(judged: &JudgedRuns) -> io::Result<String> {
         command: &set.command,
         started_at: &set.started_at,
         verdict: judged.verdict(),
-        summary: Opening::of(judged).sentence(),
+        summary: summary.join(" "),
         facts: &set.facts,
         systems: systems.collect(),
         skipped: &set.skipped,

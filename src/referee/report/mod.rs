@@ -1,6 +1,7 @@
 //! Shows a comparison: a table in the terminal, `report.json`, and one page that opens offline.
 //!
 //! - [`judge`] analyses all runs once, and `findings` has the results of one
+//! - `diagnosis`, `counterexample`: what went wrong, and the few requests that show it
 //! - `opening`, `prose`, `figures`: the run in a few words, each system's verdict in words, and
 //!   every figure with its rule
 //! - `table`: the terminal's part
@@ -10,6 +11,8 @@
 
 pub mod about;
 mod anomalies;
+mod counterexample;
+mod diagnosis;
 mod figures;
 mod findings;
 mod json;
@@ -56,8 +59,8 @@ pub fn write_report(judged: &JudgedRuns, out_dir: &Path) -> io::Result<PathBuf> 
     Ok(index)
 }
 
-/// Returns the report for a terminal of `width` columns: the run in a few words, its first
-/// figures, and broken promises.
+/// Returns the report for a terminal of `width` columns: what went wrong, the run in a few words,
+/// and its first figures.
 pub fn terminal_table(judged: &JudgedRuns, width: u16) -> String {
     table::text(judged, width)
 }

@@ -3,10 +3,11 @@
 use serde::Serialize;
 
 use super::JudgedRuns;
-use super::figures::{some_cuts_without_ack, time_of_disagreement, time_with_two_owners};
+use super::figures::{duration, some_cuts_without_ack, time_of_disagreement, time_with_two_owners};
 use super::findings::{FaultFound, Findings};
 use crate::analysis::availability::Period;
-use crate::analysis::words::plural;
+use crate::analysis::words::{enumerate, plural};
+use crate::promises::Verdict;
 use crate::run::faults::kinds::FaultKind;
 use crate::run::history::FaultState;
 use crate::run::system::SERVERS;
@@ -35,7 +36,8 @@ impl Opening {
             let mut words = format!("{}{}", fewer_faults(found, most), behaviour(found));
             if let Some(servers) = run.fact(SERVERS) {
                 let rest = words.replace(TO_SERVERS_UP, " at nodes that were up");
-                words = format!("ran on only {servers} of them with clients on the others, {rest}");
+                let and = if rest.contains(", and ") { "" } else { "and " };
+                words = format!("ran on only {servers} of them with clients on the others, {and}{rest}");
             }
             match alike.iter_mut().find(|(_, other)| *other == words) {
                 Some((names, _)) => names.push(&found.system),
@@ -52,6 +54,15 @@ impl Opening {
         let systems = self.systems.iter().map(|(names, outcome)| format!(" {names} {outcome}."));
         [self.faults.clone()].into_iter().chain(systems).collect()
     }
+}
+
+/// Says which of Quorate's two modes suits which job, if both were run.
+pub(super) fn advice(judged: &JudgedRuns) -> Option<&'static str> {
+    let was_run = |system: &str| judged.findings.iter().any(|found| found.system == system);
+    (was_run("cp") && was_run("ap")).then_some(
+        "Use cp for what must exist only once: leaders, schedulers, locks. \
+         Use ap where stale data is better than none: service discovery, presence.",
+    )
 }
 
 fn servers(nodes: usize) -> String {
@@ -117,11 +128,19 @@ fn fewer_faults(found: &Findings, most: &Findings) -> String {
 
 /// Describes what clients got from a system, in words that follow its name.
 pub(super) fn behaviour(found: &Findings) -> String {
-    let mut clauses: Vec<String> = [answers(found)].into_iter().chain(outages(found)).collect();
-    if found.stale_reads.stale > 0 && found.promise("fresh-reads").is_some_and(|promise| promise.promised) {
-        clauses.push(format!("served {}", plural(found.stale_reads.stale, "stale read")));
+    let mut clauses = Vec::new();
+    if majority_kept_working(found) {
+        clauses.push("kept working where it had a majority".to_owned());
     }
-    if found.has_names() {
+    clauses.push(answers(found));
+    clauses.extend(outages(found));
+    let reads_lagged = found.stale_reads.stale > 0 && found.allows_lagging_reads();
+    if reads_lagged {
+        let age = duration(found.stale_reads.age_max_ms);
+        clauses.push(format!("served {} (up to {age} old)", plural(found.stale_reads.stale, "stale read")));
+    }
+    // Below a violation, this clause would either repeat a consequence or sound like a pass.
+    if found.has_names() && (found.problems.is_empty() || !found.claims("one-owner")) {
         clauses.push(match time_with_two_owners(found) {
             Some(time) => format!("{} had two owners {time}", plural(found.duplicates.names, "name")),
             None => "no name had two owners".to_owned(),
@@ -129,7 +148,7 @@ pub(super) fn behaviour(found: &Findings) -> String {
     }
     // An old list that no client gets is not worth the first sentence. The table has it.
     let is_hidden = found.serves_no_old_list() || found.availability.small_side_serves_no_list();
-    if let Some(time) = time_of_disagreement(found).filter(|_| !is_hidden) {
+    if let Some(time) = time_of_disagreement(found).filter(|_| !is_hidden && !reads_lagged) {
         clauses.push(format!("servers disagreed about group members {time}"));
     }
     if let differing @ 1.. = found.convergence.differing_at_end.len() {
@@ -142,6 +161,13 @@ pub(super) fn behaviour(found: &Findings) -> String {
         clauses.push(format!("{keys} still differed between servers at the end"));
     }
     join_clauses(&clauses)
+}
+
+/// Returns whether the majority acknowledged writes in every partition, and as soon as it had to.
+fn majority_kept_working(found: &Findings) -> bool {
+    let majority = found.availability.of(Period::LargeSide);
+    let was_in_time = found.promise("majority-goes-on").is_some_and(|promise| promise.verdict == Verdict::Holds);
+    was_in_time && majority.cuts > 0 && majority.cuts_without_ack == 0
 }
 
 /// Joins phrases that are too long for a bare "and".
@@ -176,7 +202,7 @@ fn answers(found: &Findings) -> String {
         _ if found.operations == not_counted.all() => format!("got no call{were_up}"),
         0 => format!("answered every call{were_up}{but_dropped}"),
         _ if small.writes.is_none_of_some() && large.writes.is_none_of_some() => {
-            "acknowledged no write on either side".to_owned()
+            "blocked new writes on both sides".to_owned()
         }
         _ if small.calls.is_none_of_some() => "served no call on the small side".to_owned(),
         // One database may happen to stand on the small side.
@@ -186,17 +212,6 @@ fn answers(found: &Findings) -> String {
         failed => {
             let calls = found.operations - not_counted.all();
             format!("answered {} of {}{were_up}{but_dropped}", calls - failed, plural(calls, "call"))
-        }
-    }
-}
-
-pub(super) fn enumerate(words: &[impl AsRef<str>]) -> String {
-    match words {
-        [] => String::new(),
-        [one] => one.as_ref().to_owned(),
-        [first @ .., last] => {
-            let first = first.iter().map(AsRef::as_ref).collect::<Vec<_>>();
-            format!("{} and {}", first.join(", "), last.as_ref())
         }
     }
 }

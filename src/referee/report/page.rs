@@ -7,9 +7,10 @@ use serde::Serialize;
 
 use super::about::about;
 use super::anomalies::{self, Anomalies};
+use super::diagnosis::Problem;
 use super::figures::FigureRow;
 use super::findings::{FaultFound, Findings};
-use super::opening::Opening;
+use super::opening::{Opening, advice};
 use super::rows::{self, GroupRows, NameRows};
 use super::{JudgedRuns, figures, prose};
 use crate::analysis::availability::{self, OutcomeCount, Second};
@@ -32,6 +33,7 @@ const MODULES: &[&str] = &[
     include_str!("../../web/timeline.js"),
     include_str!("assets/data.js"),
     include_str!("assets/first_screen.js"),
+    include_str!("assets/problems.js"),
     include_str!("assets/anomalies.js"),
     include_str!("assets/verdicts.js"),
     include_str!("assets/chart_frame.js"),
@@ -67,6 +69,7 @@ struct Page<'a> {
     command: &'a str,
     started_at: &'a str,
     opening: Opening,
+    advice: Option<&'a str>,
     first_figures: Vec<FigureRow>,
     /// End of the longest run, in milliseconds.
     end: f64,
@@ -87,6 +90,9 @@ struct System<'a> {
     about: &'a str,
     decides: bool,
     verdict: Verdict,
+    problems: &'a [Problem],
+    /// The servers' views of the name in the first problem's counterexample, if there are any.
+    counterexample_rows: Option<NameRows<'a>>,
     kept: String,
     headline: String,
     notes: Vec<String>,
@@ -100,6 +106,8 @@ struct System<'a> {
     leaders: Vec<(NodeId, f64, f64)>,
     /// Times without any answered call, for each node in the order of `nodes`.
     silent: Vec<Vec<Silence>>,
+    /// The same for writes alone.
+    blocked: Vec<Vec<Silence>>,
     availability: &'a [Second],
     /// For each second: p50, p99 and the slowest, in milliseconds.
     latency: Vec<Option<(f64, f64, f64)>>,
@@ -144,6 +152,7 @@ fn page_data(judged: &JudgedRuns) -> Page<'_> {
         command: &set.command,
         started_at: &set.started_at,
         opening: Opening::of(judged),
+        advice: advice(judged),
         first_figures: figures::rows(judged, figures::FIRST),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,
@@ -170,11 +179,15 @@ fn system<'a>(
     systems: usize,
 ) -> System<'a> {
     let two_owners = rows::number_two_owners(found);
+    let key = found.problems.first().map(|problem| problem.counterexample.key.as_str());
+    let viewed_name = key.filter(|key| !timeline.showing(key).is_empty());
     System {
         name: &found.system,
         about: run.fact(ABOUT).unwrap_or(about(&found.system)),
         decides: found.decides,
         verdict: found.verdict,
+        problems: &found.problems,
+        counterexample_rows: viewed_name.map(|name| rows::rows_of(timeline, found, name, &two_owners)),
         kept: prose::promise_counts(found),
         headline: prose::headline(found),
         notes: prose::notes(run, found),
@@ -184,7 +197,8 @@ fn system<'a>(
         faults: &found.faults,
         stalls: &found.stalls_ms,
         leaders: leaders(timeline),
-        silent: run.header.nodes.iter().map(|node| silent(timeline, *node)).collect(),
+        silent: run.header.nodes.iter().map(|node| silent(timeline, *node, |_| true)).collect(),
+        blocked: run.header.nodes.iter().map(|node| silent(timeline, *node, availability::is_write)).collect(),
         availability: &found.availability.seconds,
         latency: found.latency.seconds.iter().map(|s| s.map(|q| (q.p50_ms, q.p99_ms, q.max_ms))).collect(),
         divergence: divergence(&found.convergence.divergence),
@@ -247,10 +261,10 @@ fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
     list
 }
 
-/// Returns when a node that was up answered none of its calls: from the first call that failed
-/// until the last one had, or until the next answer.
-fn silent(timeline: &Timeline, node: NodeId) -> Vec<Silence> {
-    let calls: Vec<&ClientOp> = timeline.ops.iter().filter(|op| op.node == Some(node)).collect();
+/// Returns when a node that was up answered none of the chosen calls: from the first call that
+/// failed until the last one had, or until the next answer.
+fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -> Vec<Silence> {
+    let calls: Vec<&ClientOp> = timeline.ops.iter().filter(|op| op.node == Some(node) && is_chosen(op)).collect();
     let mut answers: Vec<u64> = calls.iter().filter_map(|op| op.acked()).chain([0, timeline.run_end()]).collect();
     answers.sort_unstable();
     let silence = |pair: &[u64]| {

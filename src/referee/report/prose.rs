@@ -2,13 +2,11 @@
 
 use std::mem::discriminant;
 
-use quorate_api::NodeId;
-
 use super::figures::{duration, longest_stall};
 use super::findings::Findings;
-use super::opening::{behaviour, enumerate};
+use super::opening::behaviour;
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
-use crate::analysis::words::plural;
+use crate::analysis::words::{plural, servers};
 use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::system::{MODEL, interruption_fact};
@@ -47,7 +45,8 @@ pub(super) fn promise_counts(found: &Findings) -> String {
 
 /// Says whether all reads and writes of a run were linearizable, promised or not.
 pub(super) fn linearizability(found: &Findings) -> &'static str {
-    let promises = ["linearizable-names", "linearizable-groups"].into_iter().filter_map(|id| found.promise(id));
+    let ids = ["linearizable-names", "linearizable-groups", "linearizable-registers"];
+    let promises = ids.into_iter().filter_map(|id| found.promise(id));
     let worst = promises.filter(|promise| promise.tested).max_by_key(|promise| promise.verdict);
     match worst.map(|promise| (promise.verdict, promise.promised)) {
         Some((Verdict::Holds, true)) => "linearizable",
@@ -130,14 +129,9 @@ fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
     (!examples.is_empty()).then(|| sentences.collect::<Vec<_>>().join(" "))
 }
 
-/// Lists servers in words: "servers 1, 2 and 3".
-fn servers(nodes: &[NodeId]) -> String {
-    let ids = nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
-    format!("server{} {}", if ids.len() == 1 { "" } else { "s" }, enumerate(&ids))
-}
-
-/// Says in one paragraph what the opening, the headline and the notes say about a system.
+/// Says in one paragraph what the problems, the opening, the headline and the notes say.
 pub(super) fn summary(run: &FinishedRun, found: &Findings) -> String {
     let first = format!("{} {}. Verdict: {}.", found.system, behaviour(found), headline(found));
-    [first].into_iter().chain(notes(run, found)).collect::<Vec<_>>().join(" ")
+    let problems = found.problems.iter().map(|problem| problem.sentence.clone());
+    problems.chain([first]).chain(notes(run, found)).collect::<Vec<_>>().join(" ")
 }

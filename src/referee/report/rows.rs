@@ -13,6 +13,7 @@ use crate::analysis::ops::ClientOutcome;
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::{ObjectKey, Operation, Side};
+use crate::run::workload::contest::CONTESTED;
 
 /// Names that a page can hold. The most interesting ones come first.
 const NAMES_MAX: usize = 30;
@@ -35,6 +36,9 @@ pub(super) struct NameRows<'a> {
     calls: Vec<(f64, usize, ClientOutcome, bool)>,
     /// Number of all calls about the name.
     calls_made: usize,
+    /// Stale reads in a system that allows reads to lag: the node, the acknowledgement of the write
+    /// that they missed, and the beginning of the last such read.
+    stale: Vec<(NodeId, f64, f64)>,
     /// Row for each owner, by first grant.
     owners: Vec<OwnerRow<'a>>,
     more_owners: usize,
@@ -81,6 +85,7 @@ impl NameRows<'_> {
         self.nodes.iter().map(Vec::len).sum::<usize>()
             + self.owners.iter().map(|row| row.grants.len()).sum::<usize>()
             + self.calls.len()
+            + self.stale.len()
     }
 }
 
@@ -117,6 +122,8 @@ struct Rank {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
+    /// The first name that `alice` and `bob` compete for.
+    Demonstration,
     TwoOwnersInCut,
     TwoOwners,
     DiffersAtEnd,
@@ -146,6 +153,13 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
             rank.class = rank.class.min(class);
         }
     };
+    // Violations have their own timeline. So another name opens the comparison only if it shows
+    // that a system allows two owners, and this name does not.
+    let permissive = timelines.iter().filter(|(_, found)| !found.claims("one-owner"));
+    let duplicates: Vec<&Duplicate> = permissive.flat_map(|(_, found)| &found.duplicates.list).collect();
+    if duplicates.is_empty() || duplicates.iter().any(|duplicate| duplicate.name == CONTESTED[0]) {
+        put(CONTESTED[0], Class::Demonstration);
+    }
     for (timeline, found) in timelines {
         for duplicate in &found.duplicates.list {
             let mut cuts = timeline.faults.felt().filter(|fault| !fault.cut.is_empty());
@@ -175,7 +189,7 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     names.into_iter().take(NAMES_MAX).map(|(_, name)| name).collect()
 }
 
-fn rows_of<'a>(
+pub(super) fn rows_of<'a>(
     timeline: &Timeline<'a>,
     found: &'a Findings,
     name: &'a str,
@@ -191,6 +205,7 @@ fn rows_of<'a>(
         shown,
         calls: calls(timeline, name),
         calls_made: timeline.ops.iter().filter(|op| op.key() == ObjectKey::Name(name)).count(),
+        stale: if found.allows_lagging_reads() { stale_periods(timeline, found, name) } else { Vec::new() },
         more_owners: owners.len().saturating_sub(OWNERS_MAX),
         owners: owners.into_iter().take(OWNERS_MAX).collect(),
         two_owners: two_owners.iter().filter(|(_, of)| *of == name).map(|(period, _)| *period).collect(),
@@ -203,6 +218,17 @@ fn rows_of<'a>(
             })
             .collect(),
     }
+}
+
+fn stale_periods(timeline: &Timeline, found: &Findings, name: &str) -> Vec<(NodeId, f64, f64)> {
+    let mut last_reads = BTreeMap::new();
+    for stale in &found.stale_reads.list {
+        let read = &timeline.ops[stale.read];
+        if let Some(node) = read.node.filter(|_| read.key() == ObjectKey::Name(name)) {
+            last_reads.insert((node, read.invoked - stale.age), read.invoked);
+        }
+    }
+    last_reads.into_iter().map(|((node, acked), read)| (node, ms(acked), ms(read))).collect()
 }
 
 /// Returns when the loser's grant was visibly taken away.

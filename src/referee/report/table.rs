@@ -1,27 +1,35 @@
-//! The terminal's report: the run in a few words, its first figures, and broken promises.
+//! The terminal's report: what went wrong, the run in a few words, and its first figures.
 
 use std::ops::Range;
 
 use comfy_table::presets::UTF8_FULL;
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table};
 
+use super::counterexample::CitedRequest;
+use super::diagnosis::Problem;
 use super::figures::{self, FigureRow, Measured};
-use super::findings::Findings;
-use super::opening::Opening;
+use super::opening::{Opening, advice};
 use super::{JudgedRuns, prose};
+use crate::analysis::words::plural;
 use crate::promises::Verdict;
 
 /// Longest line of text, however wide the terminal is.
 const TEXT_MAX: u16 = 100;
 /// Least width of a column. Systems for which there is no room get a further table.
 const COLUMN_MIN: u16 = 20;
-/// Violations that are printed for each broken promise.
-const EVIDENCE_MAX: usize = 3;
 const INDENT: &str = "  ";
 
 pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
     let text_width = usize::from(width.min(TEXT_MAX));
-    let mut lines = vec![wrap(&Opening::of(judged).sentence(), text_width), String::new()];
+    let mut lines = Vec::new();
+    for found in judged.findings.iter().filter(|found| !found.problems.is_empty()) {
+        lines.extend(problem_lines(&found.problems, text_width));
+        lines.push(String::new());
+    }
+    lines.extend([wrap(&Opening::of(judged).sentence(), text_width), String::new()]);
+    if let Some(advice) = advice(judged) {
+        lines.extend([wrap(advice, text_width), String::new()]);
+    }
     let (rows, systems) = (figures::rows(judged, figures::FIRST), judged.findings.len());
     let tables = systems.div_ceil(usize::from((width / COLUMN_MIN).max(2) - 1));
     for nth in 0..tables {
@@ -29,11 +37,13 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
         lines.extend([table(judged, &rows, columns, width), String::new()]);
     }
     for (run, found) in judged.set.runs.iter().zip(&judged.findings) {
-        if found.verdict != Verdict::Holds {
+        if found.verdict == Verdict::Unknown {
             lines.push(wrap(&format!("{}: {}", found.system, prose::headline(found)), text_width));
         }
-        let indented = |line: &String| wrap(line, text_width - INDENT.len()).replace('\n', &format!("\n{INDENT}"));
-        lines.extend(reasons(found).iter().map(|line| format!("{INDENT}{}", indented(line))));
+        for promise in prose::with_verdict(found, Verdict::Unknown) {
+            let reason = format!("{}: “{}” is unknown: {}", found.system, promise.title, promise.detail);
+            lines.push(wrap(&reason, text_width));
+        }
         let notes = prose::notes(run, found);
         lines.extend(notes.iter().map(|note| wrap(&format!("{}: {note}", found.system), text_width)));
     }
@@ -76,19 +86,51 @@ fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: 
     table.to_string()
 }
 
-/// Returns the first violations of each broken promise, and why each unknown one is unknown.
-fn reasons(found: &Findings) -> Vec<String> {
-    let mut lines = Vec::new();
-    for promise in prose::with_verdict(found, Verdict::Violated) {
-        let (title, all) = (promise.title, promise.violations.len());
-        lines.extend(promise.violations.iter().take(EVIDENCE_MAX).map(|violation| format!("{title}: {violation}")));
-        if all > EVIDENCE_MAX {
-            lines.push(format!("{title}: these are the first {EVIDENCE_MAX} of {all} violations"));
+/// Describes a system's first problem with its counterexample, and the other problems briefly.
+fn problem_lines(problems: &[Problem], width: usize) -> Vec<String> {
+    let [first, others @ ..] = problems else { return Vec::new() };
+    let example = &first.counterexample;
+    let mut lines = vec![
+        wrap_after("✗ ", &first.sentence, width),
+        wrap_after(INDENT, &format!("Shortest counterexample to “{}”:", first.title), width),
+    ];
+    if example.omitted > 0 {
+        lines.push(format!("{INDENT}({} not shown)", plural(example.omitted, "earlier request")));
+    }
+    for CitedRequest { server, from_ms, to_ms, text, is_culprit, .. } in &example.requests {
+        let sign = if *is_culprit { '✗' } else { ' ' };
+        let prefix = format!("{INDENT}{sign} {:6.3} to {:6.3} s  {server}  ", from_ms / 1e3, to_ms / 1e3);
+        let room = width.saturating_sub(prefix.chars().count());
+        if text.split(' ').all(|word| word.chars().count() <= room) {
+            lines.push(wrap_after(&prefix, text, width));
+        } else {
+            lines.push(prefix.trim_end().to_owned());
+            lines.push(wrap_after(&INDENT.repeat(3), text, width));
         }
     }
-    let unknown = prose::with_verdict(found, Verdict::Unknown);
-    lines.extend(unknown.map(|promise| format!("{}: {}", promise.title, promise.detail)));
+    lines.push(wrap_after(INDENT, &example.explanation, width));
+    lines.extend(consequences(first, width));
+
+    for problem in others {
+        lines.push(wrap_after("✗ ", &format!("Also, {}", problem.sentence), width));
+        let example = format!("Counterexample to “{}”: {}", problem.title, problem.counterexample.explanation);
+        lines.push(wrap_after(INDENT, &example, width));
+        lines.extend(consequences(problem, width));
+    }
     lines
+}
+
+fn consequences(problem: &Problem, width: usize) -> Option<String> {
+    let count = plural(problem.consequences.len(), "other guarantee");
+    let text = format!("This also explains violations of {count}; `quorate check --explain DIR` lists them.");
+    (!problem.consequences.is_empty()).then(|| wrap_after(INDENT, &text, width))
+}
+
+/// Wraps a text that follows a prefix, and aligns all its lines.
+fn wrap_after(prefix: &str, text: &str, width: usize) -> String {
+    let indent = prefix.chars().count();
+    let wrapped = wrap(text, width.saturating_sub(indent));
+    format!("{prefix}{}", wrapped.replace('\n', &format!("\n{}", " ".repeat(indent))))
 }
 
 /// Breaks a line between words, but not between a number and its unit.

@@ -190,11 +190,9 @@ export function filterAnomalies(system, kind) {
 
 export function setUpAnomalies() {
   const count = (isWanted) => report.systems.reduce((sum, system) => sum + anomalyCount(system, isWanted), 0);
-  const [found, broken] = [count(), count((promise) => promise.promised)];
-  const listed = ANOMALIES.length < found ? `; ${ANOMALIES.length} are listed` : "";
-  byId("anomalies-found").textContent = found
-    ? `${found} found, ${broken || "none"} against a promise that the system makes${listed}`
-    : "none found";
+  const broken = count((promise) => promise.promised);
+  const allowed = count() > broken ? "; also lists behaviour that a system allows by design" : "";
+  byId("anomalies-found").textContent = `${broken || "none"} found${allowed}`;
   const addOptions = (select, values, allLabel) =>
     select.append(html("option", { value: "" }, allLabel), ...values.map((value) => html("option", { value }, value)));
   addOptions(byId("filter-system"), [...new Set(ANOMALIES.map((a) => a.system.name))], "all systems");

@@ -32,6 +32,7 @@ export function showSummary() {
     faults,
     ...systems.map(([names, result]) => html("span", {}, " ", html("b", {}, names), ` ${withNoBreakUnits(result)}.`)),
   );
+  byId("advice").textContent = report.advice;
   document.title = `Quorate: ${faults}`;
   const head = html(
     "tr",
@@ -78,26 +79,28 @@ function rangeAroundCut() {
   return showsThem ? [since, until] : [0, report.end];
 }
 
-const visibleCuts = (system) =>
-  cutsOf(system).filter((fault) => fault.from_ms < selection.to && faultEnd(fault) > selection.from);
+const visibleCuts = (system, range) =>
+  cutsOf(system).filter((fault) => fault.from_ms < range.to && faultEnd(fault) > range.from);
 
 /** Returns a visible cut, if all visible cuts have its sides. Only then do rows have sides. */
-function cutWithSides(system) {
-  const [cut, ...others] = visibleCuts(system);
+function cutWithSides(system, range) {
+  const [cut, ...others] = visibleCuts(system, range);
   const isAlike = (other) => String(other.small_side) === String(cut.small_side);
   return cut?.small_side.length && others.every(isAlike) ? cut : null;
 }
 
 /** Returns the first text for which a bar has room, roughly, or else the last. */
-function fittingText(from, to, ...texts) {
-  const share = (Math.min(to, selection.to) - Math.max(from, selection.from)) / (selection.to - selection.from);
-  return texts.find((text) => text.length * 7.5 + 10 < share * byId("owners").clientWidth * 0.8) ?? texts.at(-1);
+function fittingText(range, from, to, ...texts) {
+  const share = (Math.min(to, range.to) - Math.max(from, range.from)) / (range.to - range.from);
+  return texts.find((text) => text.length * 7.5 + 10 < share * byId("opening").clientWidth * 0.8) ?? texts.at(-1);
 }
 
 /** Returns the bars of what a server showed, split where it answered no call or was stopped. */
-function ownerBars(server, shown, nameRows, silences, stops) {
+function ownerBars(server, shown, nameRows, silences, stops, range) {
   return shown.flatMap(([from, to, which]) => {
     const [owner, token] = nameRows.shown[which];
+    const grants = nameRows.owners.find((row) => row.owner === owner)?.grants;
+    const isUnacknowledged = grants?.every(({ acked }) => acked === null);
     const inside = [...silences, ...stops].flatMap((bar) => [bar.from, bar.to]).filter((at) => from < at && at < to);
     const edges = [from, ...inside.sort((a, b) => a - b), to];
     return edges.slice(1).flatMap((until, at) => {
@@ -106,15 +109,57 @@ function ownerBars(server, shown, nameRows, silences, stops) {
       const when = `${owner}, token ${token}, from ${formatSeconds(since, 2)} to ${formatSeconds(until, 2)}`;
       const bar = { from: since, to: until, owner: clientOf(owner), title: `${server} shows ${when}` };
       const silence = silences.find((other) => other.from <= since && until <= other.to);
+      if (!silence && isUnacknowledged) {
+        const text = fittingText(range, since, until, `${bar.owner}: stored, but never acknowledged`, bar.owner);
+        return { ...bar, kind: "unacknowledged", text, title: `${bar.title}; the write was never acknowledged` };
+      }
       if (!silence) return bar;
       const title = `the own view of ${server} has ${when}. It may be stale, and no client gets it: ${silence.calls}`;
-      const text = fittingText(since, until, `${bar.owner}: own view, not served`, "not served");
+      const text = fittingText(range, since, until, `${bar.owner}: own view, not served`, "not served");
       return { ...bar, kind: "unserved", text, title };
     });
   });
 }
 
-function serverRows(system, nameRows, cut) {
+/** Returns the parts of `bars` that none of `covers` overlaps. */
+function uncoveredParts(bars, covers) {
+  const around = (bar, cover) => [
+    { ...bar, to: Math.min(bar.to, cover.from) },
+    { ...bar, from: Math.max(bar.from, cover.to) },
+  ];
+  const subtract = (parts, cover) => parts.flatMap((bar) => around(bar, cover)).filter((bar) => bar.from < bar.to);
+  return covers.reduce(subtract, bars);
+}
+
+/**
+ * Returns the times in which a server served nothing, and those in which only its writes failed.
+ * If one contains the other, only one is kept, because gaps between reads would fragment the bar.
+ */
+function outagesOf(system, at) {
+  const coversMost = (cover, { from, to }) => Math.min(to, cover.to) - Math.max(from, cover.from) > (to - from) * 0.7;
+  const blocked = system.blocked[at].filter((period) => !system.silent[at].some((other) => coversMost(other, period)));
+  const silences = system.silent[at].filter((period) => !blocked.some((other) => coversMost(other, period)));
+  return { silences, blocked };
+}
+
+/** Returns bars for the times in which a server served reads, but acknowledged no write. */
+function blockedBars(server, periods, covers, range) {
+  return uncoveredParts(periods, covers).map(({ from, to, calls }) => {
+    const text = range.detailed ? "" : fittingText(range, from, to, "writes blocked", "");
+    return { from, to, kind: "silent", text, title: `${server} acknowledges no write: ${calls}` };
+  });
+}
+
+/** Returns bars from each write that a server's reads missed until the last of those reads. */
+function staleBars(id, nameRows, range) {
+  const periods = (nameRows?.stale ?? []).filter(([node]) => node === id);
+  return periods.map(([, from, to]) => {
+    const title = `stale reads, up to ${formatDuration(to - from)} old`;
+    return { from, to, kind: "differ", text: fittingText(range, from, to, title, "stale reads", "stale"), title };
+  });
+}
+
+function serverRows(system, nameRows, cut, range) {
   const rows = system.nodes.map((id, at) => {
     const server = serverName(system, id);
     const isSmall = cut?.small_side.includes(id);
@@ -128,19 +173,22 @@ function serverRows(system, nameRows, cut) {
     const stopped = feltFaults(system)
       .filter((fault) => fault.stops && fault.nodes.includes(id))
       .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "silent", text: `stopped: ${fault.kind}` }));
-    const owned = ownerBars(server, nameRows?.nodes[at] ?? [], nameRows, system.silent[at], stopped);
-    const silent = system.silent[at].map((silence) => {
+    const { silences, blocked } = outagesOf(system, at);
+    const owned = ownerBars(server, nameRows?.nodes[at] ?? [], nameRows, silences, stopped, range);
+    const silent = silences.map((silence) => {
       const words = elects(silence) ? ["no leader yet", "election"] : [silence.calls, "no service"];
       // An owner's bar covers this one, and so do the marks of calls.
       const covered = owned.find((bar) => bar.from < silence.to && bar.to > silence.from);
       const text = covered
-        ? fittingText(silence.from, covered.from, ...words, "")
-        : fittingText(silence.from, silence.to, ...words);
+        ? fittingText(range, silence.from, covered.from, ...words, "")
+        : fittingText(range, silence.from, silence.to, ...words);
       const title = `${server} serves no call: ${silence.calls}`;
-      return { ...silence, kind: "silent", text: selection.detailed ? "" : text, title };
+      return { ...silence, kind: "silent", text: range.detailed ? "" : text, title };
     });
-    const bars = [...silent, ...owned, ...stopped];
-    const marks = selection.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
+    const stale = staleBars(id, nameRows, range);
+    const others = [...uncoveredParts([...silent, ...owned, ...stopped], stale), ...stale];
+    const bars = [...blockedBars(server, blocked, others, range), ...others];
+    const marks = range.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
     return { name: server, side: cut ? (isSmall ? "small side" : "large side") : "", bars, marks };
   });
   // The small side comes first.
@@ -156,8 +204,8 @@ function callMark([at, , outcome, isRead]) {
 }
 
 /** Returns a row that names the small side of each visible cut, if the servers' rows cannot. */
-function smallSideRows(system, cut) {
-  const bars = visibleCuts(system)
+function smallSideRows(system, cut, range) {
+  const bars = visibleCuts(system, range)
     .filter((fault) => !cut && fault.small_side.length)
     .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "plain", text: serverList(system, fault.small_side) }));
   return bars.length ? [{ name: "small side", side: "", bars }] : [];
@@ -167,19 +215,21 @@ function smallSideRows(system, cut) {
 function memberRows(system) {
   const [group] = report.groups;
   if (!group || !system.disagreements) return [];
+  const plainBar = (text) => ({ from: selection.from, to: selection.to, kind: "plain", text });
+  const rowsWith = (bars) => [{ name: group, side: "members of", bars }];
+  if (system.serves_no_old_list) return rowsWith([plainBar("no client got a stale list")]);
   const periods = system.disagreements.filter((period) => period.group === group);
   const bars = periods.map(({ from_ms: from, to_ms: to }) => {
     const isAround = (fault) => fault.small_side.length && fault.from_ms < to && faultEnd(fault) > from;
     const isUnserved = system.small_side_serves_no_list && cutsOf(system).some(isAround);
-    const why = system.serves_no_old_list ? "; no client gets an old one" : isUnserved ? "; the small side serves none" : "";
+    const why = isUnserved ? "; the small side serves none" : "";
     const length = formatDuration(to - from);
     const title = `lists differ for ${length}${why}`;
-    const text = fittingText(from, to, title, `lists differ for ${length}`, `differ, ${length}`, length);
+    const text = fittingText(selection, from, to, title, `lists differ for ${length}`, `differ, ${length}`, length);
     return { from, to, kind: why ? "differ unserved" : "differ", text, title };
   });
-  const none = { from: selection.from, to: selection.to, kind: "plain", text: "no difference seen" };
   const isVisible = bars.some((bar) => bar.from < selection.to && bar.to > selection.from);
-  return [{ name: group, side: "members of", bars: isVisible ? bars : [none] }];
+  return rowsWith(isVisible ? bars : [plainBar("no difference seen")]);
 }
 
 /** Returns when each client could know that it holds the name: certainly, or perhaps. */
@@ -236,33 +286,41 @@ function notesOf(nameRows, cut) {
   return [...nobody, ...twoOwners, ...resolved.slice(0, 1)];
 }
 
-function timelineData(system, owners) {
-  const nameRows = nameRowsOf(system);
-  const cut = cutWithSides(system);
-  const twoOwnersMs = nameRows?.two_owners.reduce((sum, [from, to]) => sum + to - from, 0);
-  const description = !nameRows
-    ? `The servers of ${system.name} over time`
-    : `Who owns ${nameRows.name} on ${system.name}: ${twoOwnersMs ? `two owners at once for ${formatDuration(twoOwnersMs)}` : "never two owners at once"}`;
+/** Returns a timeline of a system's servers and partitions, with a name's owners if it has rows. */
+export function timelineData(system, nameRows, range) {
+  const cut = cutWithSides(system, range);
   const isOneWay = (fault) => fault.cut.some(([a, b]) => !fault.cut.some(([c, d]) => c === b && d === a));
-  const hasNames = system.promises.some((promise) => promise.id === "one-owner");
-  const noData = { from: selection.from, to: selection.to, kind: "", text: hasNames ? "No data for this name." : "It has no names." };
   return {
-    from: selection.from,
-    to: selection.to,
-    label: description,
-    owners,
-    rows: [
-      ...smallSideRows(system, cut),
-      ...serverRows(system, nameRows, cut),
-      ...memberRows(system),
-      // Without views, only the clients know who owns the name.
-      ...((selection.detailed || !system.has_views) && nameRows ? clientRows(nameRows) : []),
-    ],
-    cuts: visibleCuts(system).map((fault) => ({
+    from: range.from,
+    to: range.to,
+    rows: [...smallSideRows(system, cut, range), ...serverRows(system, nameRows, cut, range)],
+    cuts: visibleCuts(system, range).map((fault) => ({
       from: fault.from_ms,
       to: faultEnd(fault),
       text: !cut ? "" : isOneWay(fault) ? "one way only" : "no connection",
     })),
+  };
+}
+
+function ownershipTimeline(system, owners) {
+  const nameRows = nameRowsOf(system);
+  const data = timelineData(system, nameRows, selection);
+  const twoOwnersMs = nameRows?.two_owners.reduce((sum, [from, to]) => sum + to - from, 0);
+  const description = !nameRows
+    ? `The servers of ${system.name} over time`
+    : `Who owns ${nameRows.name} on ${system.name}: ${twoOwnersMs ? `two owners at once for ${formatDuration(twoOwnersMs)}` : "never two owners at once"}`;
+  const hasNames = system.promises.some((promise) => promise.id === "one-owner");
+  const noData = { from: selection.from, to: selection.to, kind: "", text: hasNames ? "No data for this name." : "It has no names." };
+  return {
+    ...data,
+    label: description,
+    owners,
+    rows: [
+      ...data.rows,
+      ...memberRows(system),
+      // Without views, only the clients know who owns the name.
+      ...((selection.detailed || !system.has_views) && nameRows ? clientRows(nameRows) : []),
+    ],
     notes: nameRows ? notesOf(nameRows, firstCutOf(system)) : selection.name ? [noData] : [],
   };
 }
@@ -276,7 +334,7 @@ function drawTimelines() {
   byId("owners-key").hidden = !selection.detailed;
   const owners = [...new Set(report.systems.flatMap(ownersOf).map(clientOf))].sort();
   for (const system of report.systems) {
-    const data = timelineData(system, owners);
+    const data = ownershipTimeline(system, owners);
     if (timelines.has(system)) timelines.get(system).update(data);
     else
       timelines.set(

@@ -3,6 +3,7 @@
 import { byId, html } from "../../../web/dom.js";
 import { chartView, report } from "./data.js";
 import { setUpNames, showSummary } from "./first_screen.js";
+import { showProblems } from "./problems.js";
 import { copyButton, setUpAnomalies } from "./anomalies.js";
 import { showFigureTable, showKeptCounts, showPromiseTable, showSystemCards } from "./verdicts.js";
 import { drawCharts, hideTooltip, setUpPointer, showRange, zoom } from "./chart_frame.js";
@@ -84,6 +85,7 @@ function setUpControls() {
 }
 
 showSummary();
+showProblems();
 setUpNames();
 showKeptCounts();
 showPromiseTable();

@@ -12,7 +12,7 @@ const STATES = {
   violated: ["✗", "broken"],
   unknown: ["?", "unknown: too little was seen"],
   untested: ["–", "not tested in this run"],
-  "unpromised-violated": ["✗", "not promised, and did not hold"],
+  "unpromised-violated": ["○", "not promised, and did not hold"],
   "unpromised-holds": ["✓", "not promised, but held here"],
 };
 
@@ -45,7 +45,7 @@ export function showSystemCards() {
     const notes = [...system.notes, ...(system.decides ? [] : [`${kind}: its verdict does not decide the exit code.`])];
     const found = anomalyCount(system);
     const broken = anomalyCount(system, (promise) => promise.promised);
-    const counts = `${plural(found, "anomaly", "anomalies")}, ${broken || "none"} against its promises`;
+    const counts = broken ? `Show ${plural(broken, "violation")}` : "Show what it allows by design";
     const more = found ? html("button", { type: "button" }, counts) : null;
     more?.addEventListener("click", () => filterAnomalies(system.name, ""));
     const title = html("h3", {}, system.name, html("small", {}, system.headline));
@@ -94,7 +94,8 @@ function promiseCell(system, promise) {
   if (!promise) return html("td");
   const { id, title, verdict, cases, violations, detail } = promise;
   const state = stateOf(promise);
-  const count = violations ? `${violations} in ${cases}` : cases ? String(cases) : "";
+  const judged = violations ? `${violations} in ${cases}` : cases ? String(cases) : "";
+  const count = promise.promised ? judged : "not promised";
   const label = `${system.name}: ${title}: ${STATES[state][1]}; ${detail}`;
   const attributes = { type: "button", title: detail, "aria-label": label, "aria-pressed": "false" };
   const button = html("button", attributes, markOf(state), html("span", { class: "count" }, count));

@@ -21,7 +21,7 @@ use crate::run::history::{KeepAliveResult, Operation, RegisterResult, Side};
 use crate::run::system::{Abilities, Completion};
 
 /// Contested names of the first partition. Later partitions add a number.
-const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
+pub const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
 /// Time between the two registrations of a contested name. The first owner cannot have heard of the
 /// other one, even if a link is cut in one direction only.
 const HEAD_START: Duration = Duration::from_millis(100);

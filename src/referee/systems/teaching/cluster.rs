@@ -206,7 +206,8 @@ impl<P: Protocol> Running for Cluster<P> {
         let network = lock(&self.network);
         for (call, (place, kind)) in &network.first_dropped {
             let last = place - 1;
-            let text = format!("The partition began after message {last}, so message {place} ({kind}) did not cross it.");
+            let text =
+                format!("The partition began after message {last}, so message {place} ({kind}) did not cross it.");
             facts.push((network.registrations[call].clone(), text));
         }
         Ok(facts)

@@ -1,0 +1,231 @@
+//! Reduces the violations of a run to the few problems that cause them.
+//!
+//! One bug usually violates several guarantees. A stale read looks like a lost write to the client
+//! that gets it, and a lost write makes every later read look stale. So [`SYMPTOMS`] is ordered
+//! from causes to effects, and from safety to liveness. The first symptom that a run shows becomes
+//! a problem, and absorbs the violated guarantees that it explains.
+//!
+//! Always true: each violated guarantee that the system claims belongs to exactly one problem. The
+//! diagnosis changes no verdict.
+
+use serde::Serialize;
+
+use super::counterexample::ShortestCounterexample;
+use crate::analysis::grants::AckedGrant;
+use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOutcome};
+use crate::analysis::timeline::Timeline;
+use crate::analysis::words::{plural, servers};
+use crate::promises::{JudgedPromise, Verdict, Violation};
+use crate::run::history::{ObjectKey, Operation};
+use crate::run::system::interruption_fact;
+
+/// Something that went wrong in a run, and that no earlier problem explains.
+#[derive(Clone, Debug, Serialize)]
+pub struct Problem {
+    /// Id of the violated guarantee.
+    pub promise: &'static str,
+    /// Title of that guarantee.
+    pub title: &'static str,
+    /// One sentence that begins with the name of the system.
+    pub sentence: String,
+    pub counterexample: ShortestCounterexample,
+    /// Ids of the other violated guarantees that this problem explains.
+    pub consequences: Vec<&'static str>,
+}
+
+/// One reading of a violated guarantee.
+struct Symptom {
+    promise: &'static str,
+    wording: Wording,
+    /// Lists of the guarantees that the same bug can violate as well.
+    explains: &'static [&'static [&'static str]],
+}
+
+enum Wording {
+    /// Words after the system's name that are true of every violation.
+    Always(&'static str),
+    /// A function that returns none if no violation supports this reading.
+    Checked(fn(&Timeline, &JudgedPromise) -> Option<Evidence>),
+}
+
+/// Words after the system's name, and the counterexample that supports them.
+type Evidence = (String, ShortestCounterexample);
+
+/// Guarantees that a wrong response to a read can violate.
+const READS: &[&str] = &[
+    "linearizable-names",
+    "linearizable-groups",
+    "linearizable-registers",
+    "fresh-reads",
+    "nothing-lost",
+    "nothing-resurrected",
+    "never-goes-back",
+];
+/// Further guarantees that fail when servers hold a wrong state.
+const STATE: &[&str] = &[
+    "linearizable-writes",
+    "one-owner",
+    "one-certain-owner",
+    "tokens-rise",
+    "stale-owners-fenced",
+    "agreement",
+    "no-early-expiry",
+    "digests-match",
+    "watch-exact",
+    "watch-view",
+];
+
+impl Symptom {
+    const fn always(promise: &'static str, words: &'static str, explains: &'static [&[&str]]) -> Self {
+        Self { promise, wording: Wording::Always(words), explains }
+    }
+}
+
+const SYMPTOMS: &[Symptom] = &[
+    Symptom { promise: "nothing-lost", wording: Wording::Checked(split_commit), explains: &[READS, STATE] },
+    Symptom { promise: "nothing-lost", wording: Wording::Checked(permanent_loss), explains: &[READS, STATE] },
+    Symptom::always("answers-fit", "sent a response that does not match its request", &[READS, STATE]),
+    Symptom::always("no-early-expiry", "expired a lease too early", &[READS, STATE]),
+    Symptom::always("one-owner", "gave one name to two owners at the same time (split brain)", &[READS, STATE]),
+    Symptom::always("nothing-invented", "returned data that no accepted request can have written", &[READS, STATE]),
+    Symptom::always("tokens-rise", "issued fencing tokens that do not increase", &[READS, STATE]),
+    Symptom::always("no-lease-revives", "revived a lease that had expired or was revoked", &[READS, STATE]),
+    Symptom::always("linearizable-writes", "is not linearizable: its writes contradict each other", &[READS, STATE]),
+    Symptom { promise: "fresh-reads", wording: Wording::Checked(stale_reads), explains: &[READS] },
+    Symptom { promise: "linearizable-registers", wording: Wording::Checked(no_valid_order), explains: &[READS] },
+    Symptom { promise: "linearizable-names", wording: Wording::Checked(no_valid_order), explains: &[READS] },
+    Symptom { promise: "linearizable-groups", wording: Wording::Checked(no_valid_order), explains: &[READS] },
+    Symptom::always("minority-refuses", "responded to writes without a majority", &[]),
+    Symptom::always("nothing-lost", "lost a write on at least one server", &[READS, STATE]),
+    Symptom::always("nothing-resurrected", "showed an entry after it had been deleted", &[READS, STATE]),
+    Symptom::always("never-goes-back", "let a server go back to an older state", &[]),
+    Symptom::always("one-certain-owner", "let two clients be certain that they own one name", &[STATE]),
+    Symptom::always("stale-owners-fenced", "issued fencing tokens that did not protect a resource", &[]),
+    Symptom::always("no-member-twice", "listed a group member twice", &[]),
+    Symptom::always("agreement", "did not converge: its servers kept disagreeing", &[&["one-record-per-loser"]]),
+    Symptom::always("one-record-per-loser", "has missing or wrong conflict records", &[&["losers-notified"]]),
+    Symptom::always("losers-notified", "did not correctly notify the loser of a conflict", &[]),
+    Symptom::always("digests-match", "misreported what a lease holds", &[]),
+    Symptom::always("watch-exact", "sent a watcher a wrong sequence of events", &[&["watch-view"]]),
+    Symptom::always("watch-view", "let a watcher's state differ from that of its server", &[]),
+    Symptom::always("no-late-expiry", "expired a lease too late", &[]),
+    Symptom::always("serves-again", "had a server that was unavailable with no fault in force", &[&["all-answer"]]),
+    Symptom::always("majority-goes-on", "failed writes although a majority of its servers was connected", &[]),
+    Symptom::always("all-answer", "failed requests at a server that was up", &[]),
+];
+
+/// Returns the problems of a run, the most fundamental one first.
+pub(super) fn problems(timeline: &Timeline, promises: &[JudgedPromise]) -> Vec<Problem> {
+    let violated = promises.iter().filter(|promise| promise.counts() && promise.verdict == Verdict::Violated);
+    let mut unexplained: Vec<&JudgedPromise> = violated.collect();
+    let mut problems = Vec::new();
+    for symptom in SYMPTOMS {
+        let Some(at) = unexplained.iter().position(|promise| promise.id == symptom.promise) else { continue };
+        let cause = unexplained[at];
+        let evidence = match symptom.wording {
+            Wording::Always(words) => {
+                ShortestCounterexample::among(timeline, &cause.violations).map(|example| (words.to_owned(), example))
+            }
+            Wording::Checked(check) => check(timeline, cause),
+        };
+        let Some((words, counterexample)) = evidence else { continue };
+
+        unexplained.remove(at);
+        let explained = symptom.explains.concat();
+        let consequences =
+            unexplained.extract_if(.., |other| explained.contains(&other.id) && are_related(cause, other));
+        problems.push(Problem {
+            promise: cause.id,
+            title: cause.title,
+            sentence: format!("{} {words}.", timeline.run.header.system),
+            counterexample,
+            consequences: consequences.map(|other| other.id).collect(),
+        });
+    }
+    problems
+}
+
+/// Returns whether two guarantees were ever violated on the same key, or at the same time.
+fn are_related(one: &JudgedPromise, other: &JudgedPromise) -> bool {
+    let overlaps = |violation: &Violation| other.violations.iter().any(|other| other.span.touches(violation.span));
+    !one.keys().is_disjoint(&other.keys()) || one.violations.iter().any(overlaps)
+}
+
+/// Finds a transaction of a teaching model that some servers committed and the others aborted.
+fn split_commit(timeline: &Timeline, losses: &JudgedPromise) -> Option<Evidence> {
+    let registrations = interrupted::find(timeline);
+    let splits = registrations.iter().filter_map(|InterruptedRegistration { name, owner, outcome }| {
+        let InterruptionOutcome::Split { committed, aborted } = outcome else { return None };
+        let interruption = timeline.run.fact(&interruption_fact(name, owner))?;
+        let of_name = losses.violations.iter().filter(|violation| violation.key == *name);
+        let mut counterexample = ShortestCounterexample::among(timeline, of_name)?;
+        counterexample.explain(interruption);
+
+        let committed = servers(committed);
+        let aborted = servers(aborted);
+        let words = format!("had a split brain: {committed} committed a write to {name}, but {aborted} aborted it");
+        Some((words, counterexample))
+    });
+    splits.min_by_key(|(_, example)| (!example.has_culprit(), example.requests.len()))
+}
+
+/// Finds acknowledged writes that no request deleted, and that no server has at the end of the run.
+/// A write that only some reads missed is not among them.
+fn permanent_loss(timeline: &Timeline, losses: &JudgedPromise) -> Option<Evidence> {
+    let is_permanent = |violation: &&Violation| {
+        let is_cited = |grant: &&AckedGrant| violation.calls.first() == Some(&grant.op);
+        let name = timeline.names.of(&violation.key).iter().find(is_cited);
+        let member = timeline.groups.of(&violation.key).iter().find(is_cited);
+        name.is_some_and(|grant| is_name_lost(timeline, grant))
+            || member.is_some_and(|grant| is_member_lost(timeline, grant))
+    };
+    let lost: Vec<&Violation> = losses.violations.iter().filter(is_permanent).collect();
+    let words = format!("lost at least {}", plural(lost.len(), "acknowledged write"));
+    let mut counterexample = ShortestCounterexample::among(timeline, lost)?;
+    counterexample
+        .explain("No request deleted the acknowledged entry, and it was still missing at the end of the run.");
+    Some((words, counterexample))
+}
+
+fn is_name_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
+    let owners = timeline.final_owners(grant.key);
+    let is_missing = !owners.is_empty() && owners.iter().all(|last| last.owner != Some(grant.owner));
+    is_missing && timeline.names.may_end_at(grant).is_none()
+}
+
+fn is_member_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
+    let Some(from) = timeline.final_from(ObjectKey::Group(grant.key)) else { return false };
+    let in_reads = timeline.last_reads(ObjectKey::Group(grant.key), from).map(
+        |op| matches!(op.operation, Operation::Members { result: Some(list), .. } if list.members.contains(grant.owner)),
+    );
+    let lists = timeline.views_from(from).map(|seen| seen.view.groups.get(grant.key));
+    let in_views = lists.map(|members| members.is_some_and(|members| members.contains(grant.owner)));
+    let is_listed: Vec<bool> = in_reads.chain(in_views).collect();
+    !is_listed.is_empty() && !is_listed.contains(&true) && timeline.groups.may_end_at(grant).is_none()
+}
+
+fn stale_reads(timeline: &Timeline, reads: &JudgedPromise) -> Option<Evidence> {
+    let words = format!("is not linearizable: it served {}", plural(reads.violations.len(), "stale read"));
+    let mut counterexample = ShortestCounterexample::among(timeline, &reads.violations)?;
+    counterexample.explain("The read began after the write had been acknowledged, but it returned an older state.");
+    Some((words, counterexample))
+}
+
+fn no_valid_order(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
+    let counterexample = ShortestCounterexample::among(timeline, &promise.violations)?;
+    let key = &counterexample.key;
+    let words = format!("is not linearizable: no order of the requests for {key} explains their responses");
+    Some((words, counterexample))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SYMPTOMS;
+
+    #[test]
+    fn every_guarantee_has_a_symptom() {
+        for id in crate::promises::ids() {
+            assert!(SYMPTOMS.iter().any(|symptom| symptom.promise == id), "add {id} to SYMPTOMS");
+        }
+    }
+}
