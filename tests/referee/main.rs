@@ -10,6 +10,7 @@ mod corpus;
 mod faults;
 mod figures;
 mod first_screen;
+mod gallery;
 mod history_builder;
 mod history_writers;
 mod interruption;

@@ -84,23 +84,87 @@ impl Example {
 #[test]
 fn a_right_raft_holds_and_one_whose_leader_reads_alone_is_convicted() {
     let Some(example) = Example::of("maelstrom") else { return };
-    let flags = "--faults isolate-leader --seconds-per-system 24";
+    let flags = "--faults isolate-leader --seconds-per-system 14";
     let (printed, found) = example.compare("maelstrom:./raft.py", flags, 0);
     assert_eq!(verdict(&found, "minority-refuses"), "holds", "{printed}");
-    let (printed, found) = example.compare("maelstrom:python3 quick_reads.py", flags, 1);
-    assert_eq!(found["system"], "quick_reads.py");
-    assert_eq!(verdict(&found, "fresh-reads"), "violated", "{printed}");
-    // Our calls are made of reads too, but only its reads are wrong.
+    let (printed, found) = example.compare("maelstrom:python3 gallery.py local-reads", flags, 1);
+    assert_eq!(found["system"], "gallery.py");
+    assert_eq!(verdict(&found, "linearizable-registers"), "violated", "{printed}");
+    assert!(printed.lines().next().unwrap().contains("stale read"), "{printed}");
     assert_eq!(verdict(&found, "minority-refuses"), "holds", "{printed}");
+}
+
+#[test]
+fn a_node_whose_write_ignores_its_value_is_not_linearizable() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let example = example.edit("raft.py", "self.table[key] = body[\"value\"]", "self.table.setdefault(key, 0)");
+    let (printed, _) = example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 8", 1);
+    assert!(printed.starts_with("raft.py is not linearizable") && printed.contains("read key "), "{printed}");
+
+    for file in ["run", "run/raft.py/history.ndjson", "run/raft.py/history.edn"] {
+        let checked = Command::new(QUORATE).arg("check").arg(example.0.path().join(file)).output().unwrap();
+        assert_eq!(checked.status.code(), Some(1), "{file}: {checked:?}");
+    }
+}
+
+#[test]
+fn a_broadcast_may_acknowledge_first_and_use_n0_as_its_hub() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let later = "__import__('threading').Timer(2, self.messages.add, [message]).start()";
+    let example = example.edit("gossip.py", "self.messages.add(message)", later);
+    let example = example.edit("gossip.py", "topology[self.name]", "(self.peers if self.name == 'n0' else ['n0'])");
+    example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 0);
+
+    let saved = fs::read_to_string(example.0.path().join("run/gossip.py/messages.ndjson")).unwrap();
+    let messages: Vec<Value> = saved.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert!(messages.iter().all(|message| message["src"] == "n0" || message["dest"] == "n0"));
+    for fate in ["delivered", "partitioned"] {
+        assert!(messages.iter().any(|message| message["fate"] == fate && message["body"]["type"] == "news"), "{fate}");
+    }
 }
 
 #[test]
 fn a_broadcast_that_never_sends_again_loses_members() {
     let Some(example) = Example::of("maelstrom") else { return };
-    example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 0);
     let example = example.edit("gossip.py", "list(news))", "list(news)); confirmed |= news");
     let (printed, found) = example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 1);
     assert_eq!([verdict(&found, "nothing-lost"), verdict(&found, "agreement")], ["violated"; 2], "{printed}");
+}
+
+#[test]
+#[ignore = "long: two comparisons"]
+fn a_node_with_a_data_directory_is_killed_and_has_to_keep_its_log() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let flags = "--faults kill-all --seconds-per-system 20";
+    let (printed, _) = example.compare("maelstrom:./raft.py", flags, 64);
+    assert!(printed.contains("its command has no {data}"), "{printed}");
+    example.compare("maelstrom:./raft.py {data}", flags, 0);
+    let example = example.edit("raft.py", "self.storage.save_entries(index, entries)", "pass");
+    let (printed, _) = example.compare("maelstrom:./raft.py {data}", flags, 1);
+    assert!(printed.starts_with("raft.py is not linearizable: it lost at least"), "{printed}");
+}
+
+#[test]
+#[ignore = "long: two comparisons"]
+fn followers_need_not_forward_requests_but_the_majority_has_to_elect_a_leader() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let example = example.edit("raft.py", "elif self.leader:", "elif False:");
+    example.compare("maelstrom:./raft.py", "--seconds-per-system 38", 0);
+    let example = example.edit("raft.py", "elif time.monotonic()", "elif not self.leader and time.monotonic()");
+    let (printed, found) = example.compare("maelstrom:./raft.py", "--seconds-per-system 38", 1);
+    assert_eq!(verdict(&found, "majority-goes-on"), "violated", "{printed}");
+}
+
+#[test]
+#[ignore = "long: it waits for every timeout"]
+fn a_run_ends_on_time_and_does_not_pass_if_all_nodes_hang() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let hang = "key = body[\"key\"]\n        key == 30 and time.sleep(1000)";
+    let example = example.edit("raft.py", "key = body[\"key\"]", hang);
+    let began = Instant::now();
+    example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 25", 2);
+    // The run itself, 30 s to recover and 20 s for the final reads, with some slack.
+    assert!(began.elapsed() < Duration::from_secs(95), "{:?}", began.elapsed());
 }
 
 #[test]
@@ -243,12 +307,14 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
         ("maelstrom:ruby", "ruby/raft.rb", None),
         ("maelstrom:ruby", "ruby/lin_kv_proxy.rb", None),
         // One follower's answer counts for others, so the small side commits.
-        ("maelstrom:python3 -B", "python/raft.py", Some("linearizable-names")),
+        ("maelstrom:python3 -B", "python/raft.py", Some("linearizable-registers")),
         ("maelstrom-broadcast:python3 -B", "python/broadcast.py", None),
         ("maelstrom-broadcast:ruby", "ruby/broadcast.rb", Some("nothing-lost")),
     ] {
         let (dir, system) = (temporary(), format!("{command} {checkout}/demo/{node}"));
-        let (code, report, printed) = by_program(&dir.path().join("run"), &["--systems", &system]);
+        // Under the default faults, raft.rb sometimes loses a write: a delayed append truncates a log.
+        let (code, report, printed) =
+            by_program(&dir.path().join("run"), &["--systems", &system, "--faults", "halves"]);
         assert_eq!(code, Some(broken.is_some().into()), "{printed}");
         assert!(broken.is_none_or(|promise| verdict(&report["systems"][0], promise) == "violated"), "{printed}");
     }

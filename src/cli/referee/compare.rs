@@ -54,8 +54,8 @@ pub struct CompareArgs {
     /// network namespaces; Linux, root)
     #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
     pub net: Net,
-    /// Calls per second to each system, all clients together [default: 200, or up to 100 for
-    /// maelstrom:COMMAND, or 20 beside maelstrom-broadcast:COMMAND]
+    /// Calls per second to each system, all clients together [default: 200, or 20 beside
+    /// maelstrom-broadcast:COMMAND]. For maelstrom:COMMAND it is an upper limit
     #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
     pub rate: Option<u32>,
     /// The directory for the results; on a real disk [default: quorate-runs/TIME-SEED]

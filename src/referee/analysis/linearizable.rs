@@ -111,7 +111,8 @@ pub fn reason(culprit: &ClientOp, states_before: &[String]) -> String {
             let subject = match culprit.key() {
                 ObjectKey::Name(_) => "the owner",
                 ObjectKey::Group(_) => "the members",
-                _ => "the state",
+                ObjectKey::Register(_) => "the value",
+                ObjectKey::Other => "the state",
             };
             format!("but after the earlier requests {subject} must have been {}", states.join(" or "))
         }

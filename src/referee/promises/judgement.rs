@@ -76,7 +76,7 @@ impl Violation {
     }
 
     /// Creates the violation of a call whose answer cannot be right. `others` show why.
-    pub(super) fn of_call(
+    pub(crate) fn of_call(
         timeline: &Timeline,
         call: usize,
         text: impl Into<String>,

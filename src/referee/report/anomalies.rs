@@ -121,7 +121,8 @@ impl Lister<'_> {
         wanted.dedup();
         let calls: Vec<usize> = wanted.iter().take(CALLS_MAX).filter_map(|op| self.cite(*op)).collect();
         let history = format!("{}/{HISTORY_FILE}", self.run.header.system);
-        let is_of_checker = matches!(promise.id, "linearizable-names" | "linearizable-groups");
+        let is_of_checker =
+            matches!(promise.id, "linearizable-names" | "linearizable-groups" | "linearizable-registers");
         self.made.list.push(Anomaly {
             kind: promise.title.to_owned(),
             key: violation.key.clone(),

@@ -13,10 +13,12 @@ use serde::Serialize;
 use super::counterexample::ShortestCounterexample;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOutcome};
+use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
 use crate::promises::{JudgedPromise, Verdict, Violation};
 use crate::run::history::{ObjectKey, Operation};
+use crate::run::registers::ReadResult;
 use crate::run::system::interruption_fact;
 
 /// Something that went wrong in a run, and that no earlier problem explains.
@@ -92,6 +94,8 @@ const SYMPTOMS: &[Symptom] = &[
     Symptom::always("no-lease-revives", "revived a lease that had expired or was revoked", &[READS, STATE]),
     Symptom::always("linearizable-writes", "is not linearizable: its writes contradict each other", &[READS, STATE]),
     Symptom { promise: "fresh-reads", wording: Wording::Checked(stale_reads), explains: &[READS] },
+    Symptom { promise: "linearizable-registers", wording: Wording::Checked(lost_values), explains: &[READS] },
+    Symptom { promise: "linearizable-registers", wording: Wording::Checked(stale_values), explains: &[READS] },
     Symptom { promise: "linearizable-registers", wording: Wording::Checked(no_valid_order), explains: &[READS] },
     Symptom { promise: "linearizable-names", wording: Wording::Checked(no_valid_order), explains: &[READS] },
     Symptom { promise: "linearizable-groups", wording: Wording::Checked(no_valid_order), explains: &[READS] },
@@ -209,6 +213,51 @@ fn stale_reads(timeline: &Timeline, reads: &JudgedPromise) -> Option<Evidence> {
     let mut counterexample = ShortestCounterexample::among(timeline, &reads.violations)?;
     counterexample.explain("The read began after the write had been acknowledged, but it returned an older state.");
     Some((words, counterexample))
+}
+
+/// Finds registers that still lacked an acknowledged write at their final read.
+fn lost_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
+    let healed = timeline.faults.last_heal()?;
+    let lost = promise.violations.iter().filter_map(|violation| {
+        let is_response = |op: &ClientOp| op.key().as_str() == violation.key && op.acked().is_some();
+        let last = timeline.ops.iter().rposition(is_response).filter(|last| timeline.ops[*last].invoked > healed)?;
+        let at_end = missed_write(timeline, last)?;
+        // The first read that shows the loss is closer to its cause.
+        let first = violation.culprit.and_then(|read| missed_write(timeline, read));
+        let returned = |found: &Violation| found.culprit.map(|read| timeline.ops[read].operation);
+        Some(first.filter(|first| returned(first) == returned(&at_end)).unwrap_or(at_end))
+    });
+    let lost: Vec<Violation> = lost.collect();
+    let words = format!("is not linearizable: it lost at least {}", plural(lost.len(), "acknowledged write"));
+    let mut counterexample = ShortestCounterexample::among(timeline, &lost)?;
+    counterexample.explain("The acknowledged write was still missing when the key was read at the end of the run.");
+    Some((words, counterexample))
+}
+
+fn stale_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
+    let stale = promise.violations.iter().filter_map(|violation| missed_write(timeline, violation.culprit?));
+    let stale: Vec<Violation> = stale.collect();
+    let words = format!("is not linearizable: it served at least {}", plural(stale.len(), "stale read"));
+    Some((words, ShortestCounterexample::among(timeline, &stale)?))
+}
+
+/// Returns the proof that a read of a register missed an acknowledged write, if it did. This relies
+/// on the workload, which writes no value to a key twice.
+fn missed_write(timeline: &Timeline, read: usize) -> Option<Violation> {
+    let reader = &timeline.ops[read];
+    let Operation::Read { result: Some(result), .. } = reader.operation else { return None };
+    let writes = || timeline.ops.iter().enumerate().filter(|(_, op)| op.key() == reader.key() && op.changes());
+    let source = match result {
+        ReadResult::Missing => None,
+        ReadResult::Value(returned) => Some(writes().find(|(_, op)| {
+            matches!(op.operation, Operation::Write { value, .. } | Operation::Cas { to: value, .. } if value == returned)
+        })?),
+    };
+    let written = source.map_or(Some(0), |(_, op)| op.acked())?;
+    let (missed, _) =
+        writes().rfind(|(_, op)| op.invoked > written && op.acked().is_some_and(|acked| acked < reader.invoked))?;
+    let text = "the read began after the write had been acknowledged, but it returned an older state";
+    Some(Violation::of_call(timeline, read, text, source.map(|(call, _)| call).into_iter().chain([missed])))
 }
 
 fn no_valid_order(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {

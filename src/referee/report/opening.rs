@@ -184,7 +184,13 @@ fn outages(found: &Findings) -> Option<String> {
         |(side, name)| Some(format!("on the {name} side in {}", some_cuts_without_ack(found.availability.of(side))?));
     let sides: Vec<String> =
         [(Period::SmallSide, "small"), (Period::LargeSide, "large")].into_iter().filter_map(of).collect();
-    (!sides.is_empty()).then(|| format!("acknowledged no write {}", sides.join(" and ")))
+    // Under `--faults stress`, most partitions end before the majority has to have a new leader.
+    let partitions = found.availability.of(Period::LargeSide).cuts;
+    let is_excused = found.promise("majority-goes-on").is_some_and(|promise| {
+        promise.verdict == Verdict::Holds && promise.cases < partitions && of((Period::LargeSide, "large")).is_some()
+    });
+    let excuse = if is_excused { " (some were too short for an election)" } else { "" };
+    (!sides.is_empty()).then(|| format!("acknowledged no write {}{excuse}", sides.join(" and ")))
 }
 
 fn answers(found: &Findings) -> String {

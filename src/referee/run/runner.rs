@@ -222,11 +222,12 @@ async fn behaviour(
     if let Some(caller) = callers.first_mut() {
         clients::wait_for_recovery(context, caller).await;
     }
-    if system.promises().is_only_eventual() {
-        // Until then, the nodes may agree merely because none of them has applied the last write.
-        tokio::time::sleep(system.pace().convergence.unwrap_or(Bounds::default().confirmation)).await;
-    }
-    let agreed = !abilities.views || observer::wait_for_agreement(context).await;
+    // Before that bound, nodes may agree merely because none of them has applied the last write.
+    let least_wait = match system.promises().is_only_eventual() {
+        true => system.pace().convergence.unwrap_or(Bounds::default().confirmation),
+        false => Duration::ZERO,
+    };
+    let agreed = !abilities.views || observer::wait_for_agreement(context, least_wait).await;
     on_phase("reading");
     let unread = clients::read_everything(context, callers, &held, system.promises().leader_only).await;
     finish.send_replace(true);

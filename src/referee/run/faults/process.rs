@@ -1,6 +1,7 @@
 //! Processes that are killed or paused.
 
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
@@ -68,8 +69,10 @@ impl Action for Pause {
     }
 }
 
+/// Kills the nodes concurrently. Otherwise the last ones would have time to save what they lack.
 pub(super) async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
-    on_all(nodes, "killing", TIMEOUT, |node| run.running.kill(node)).await
+    try_join_all(nodes.chunks(1).map(|one| on_all(one, "killing", TIMEOUT, |node| run.running.kill(node)))).await?;
+    installed("")
 }
 
 /// Starts killed nodes again, all at once: a node may need the others before it can serve.

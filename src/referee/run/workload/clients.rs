@@ -75,11 +75,13 @@ pub async fn make_random_calls(
 ) -> ClientProcess {
     let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ (caller.process + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let mean = clients as f64 / f64::from(run.settings.rate);
+    // A limit close to the mean would raise the rate.
+    let longest_gap = (mean * 4.0).max(1.0);
     let end = run.instant(end);
     let mut next = run.instant(Duration::ZERO);
     loop {
         // Exponential gaps make a Poisson process, as if every call came from another client.
-        next += Duration::from_secs_f64((-mean * (1.0 - chance.random::<f64>()).ln()).min(1.0));
+        next += Duration::from_secs_f64((-mean * (1.0 - chance.random::<f64>()).ln()).min(longest_gap));
         if next < Instant::now() {
             continue;
         }

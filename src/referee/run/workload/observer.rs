@@ -29,9 +29,11 @@ pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
 }
 
 /// Observes all nodes until they show the same twice in a row, or time is up. Then records every
-/// node's conflicts, and returns whether the nodes agreed.
-pub async fn wait_for_agreement(run: &Arc<RunContext>) -> bool {
+/// node's conflicts, and returns whether the nodes agreed. Agreement counts only after
+/// `least_wait`.
+pub async fn wait_for_agreement(run: &Arc<RunContext>, least_wait: Duration) -> bool {
     let end = Instant::now() + run.settings.agree_within;
+    let earliest = Instant::now() + least_wait;
     let mut agreed = 0;
     let mut conflicts;
     loop {
@@ -50,7 +52,7 @@ pub async fn wait_for_agreement(run: &Arc<RunContext>) -> bool {
                     .filter(|(node, _)| core.contains(node))
                     .map(|(_, records)| records.as_ref().map(as_set)),
             );
-        agreed = if agree { agreed + 1 } else { 0 };
+        agreed = if agree && Instant::now() >= earliest { agreed + 1 } else { 0 };
         if agreed == 2 || Instant::now() >= end {
             break;
         }

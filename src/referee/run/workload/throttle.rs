@@ -14,6 +14,8 @@ const LONG_FAULT_RATE: f64 = 20.0;
 const INCREASE_PER_SUCCESS: f64 = 0.25;
 /// The rate is halved at most once in this time, however many requests time out together.
 const DECREASE_PERIOD: Duration = Duration::from_secs(1);
+/// Requests that are sent this soon after the last success may just have gone to an old leader.
+const FAILOVER: Duration = Duration::from_millis(2_500);
 
 /// All times are measured from the start of the run.
 pub struct Throttle {
@@ -48,9 +50,9 @@ impl Throttle {
         self.last_success = now;
     }
 
-    /// A timeout counts only if nothing else succeeded meanwhile. Otherwise a partition explains it.
+    /// Lowers the rate, unless a partition or a normal failover explains the timeout.
     pub fn on_timeout(&mut self, sent: Duration, now: Duration) {
-        if self.last_success < sent && self.last_decrease + DECREASE_PERIOD <= now {
+        if self.last_success + FAILOVER < sent && self.last_decrease + DECREASE_PERIOD <= now {
             self.rate = (self.rate / 2.0).max(RATE_MIN).min(self.rate_max);
             self.last_decrease = now;
         }
@@ -72,12 +74,12 @@ mod tests {
         let mut throttle = Throttle::new(100);
         assert_eq!(throttle.share(false), 0.1);
         (0..1_000).for_each(|_| throttle.on_success(at(5)));
-        throttle.on_timeout(at(4), at(6));
+        throttle.on_timeout(at(6), at(8));
         assert_eq!([throttle.share(false), throttle.share(true)], [1.0, 0.2]);
 
-        (0..50).for_each(|_| throttle.on_timeout(at(6), at(8)));
+        (0..50).for_each(|_| throttle.on_timeout(at(8), at(10)));
         assert_eq!(throttle.share(false), 0.5);
-        (9..30).for_each(|now| throttle.on_timeout(at(now - 2), at(now)));
+        (11..30).for_each(|now| throttle.on_timeout(at(now - 2), at(now)));
         assert_eq!(throttle.share(false), 0.1);
         assert_eq!(throttle.longest_outage(at(30)), at(25));
     }

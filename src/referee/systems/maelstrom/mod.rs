@@ -34,8 +34,6 @@ use crate::run::faults::stress::FaultChoice;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{ABOUT, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient, WARNING};
 
-/// The highest rate for `lin-kv`, at which several requests are in flight at each change of leader.
-const LIN_KV_RATE: u32 = 100;
 /// Clients on each node for `lin-kv`: enough that some are free while others wait for an old leader.
 const LIN_KV_CLIENTS: usize = 20;
 /// Requests per second for `broadcast`. Many of these nodes log their whole state with each message.
@@ -90,12 +88,9 @@ impl System for Maelstrom {
     fn pace(&self) -> Pace {
         let pace = Pace { timeout: Some(CALL_TIMEOUT), ..Pace::default() };
         match self.workload {
-            MaelstromWorkload::LinKv => Pace {
-                election: Some(ELECTION),
-                rate: Some(LIN_KV_RATE),
-                clients_per_node: Some(LIN_KV_CLIENTS),
-                ..pace
-            },
+            MaelstromWorkload::LinKv => {
+                Pace { election: Some(ELECTION), clients_per_node: Some(LIN_KV_CLIENTS), ..pace }
+            }
             MaelstromWorkload::Broadcast => Pace { convergence: Some(CONVERGENCE), rate: Some(BROADCAST_RATE), ..pace },
         }
     }
@@ -264,7 +259,7 @@ impl Running for MaelstromCluster {
     }
 
     async fn leader(&self) -> Option<NodeId> {
-        self.router.guess_leader()
+        *lock(&self.router.serving_leader)
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
@@ -281,11 +276,11 @@ impl Running for MaelstromCluster {
     }
 
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
-        let program = &self.router.nodes[&node];
+        let program = self.router.nodes[&node].clone();
         // The kill must not hide a crash that has just happened.
         program.check()?;
         self.router.disconnect(node);
-        program.kill()
+        tokio::task::spawn_blocking(move || program.kill()).await?
     }
 
     async fn restart(&self, node: NodeId) -> anyhow::Result<()> {

@@ -67,6 +67,9 @@ pub struct LineRouter {
     pub nodes: BTreeMap<NodeId, Arc<Program>>,
     pub links: Mutex<BrokenLinks>,
     pub trace: Mutex<MessageTrace>,
+    /// The node that led when a request last succeeded. Faults are aimed at it, because deposing a
+    /// leader that has not served anybody yet cannot lose anything.
+    pub serving_leader: Mutex<Option<NodeId>>,
     requests: Arc<PendingRequests>,
     /// Messages that were sent before all nodes had responded to `init`. None: the links are open.
     early: Mutex<Option<Vec<MessageInFlight>>>,
@@ -90,7 +93,9 @@ impl NodeClient {
         if lock(&self.router.kills).down.contains(&self.node) {
             return Err(RequestError::NotSent);
         }
-        self.client.request(body, deadline).await
+        let response = self.client.request(body, deadline).await?;
+        *lock(&self.router.serving_leader) = self.router.guess_leader();
+        Ok(response)
     }
 }
 
@@ -100,6 +105,7 @@ impl LineRouter {
             nodes,
             links: Mutex::default(),
             trace: Mutex::new(trace),
+            serving_leader: Mutex::default(),
             requests: Arc::default(),
             early: Mutex::new(Some(Vec::new())),
             memory: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)),
@@ -218,7 +224,7 @@ impl LineRouter {
     /// Returns the node that most recently exchanged messages with a majority. A follower talks
     /// only to its leader, and a candidate in a minority hears from too few nodes. So in Raft this
     /// is the latest leader, even while it is partitioned and has no successor yet.
-    pub fn guess_leader(&self) -> Option<NodeId> {
+    fn guess_leader(&self) -> Option<NodeId> {
         let traffic = lock(&self.traffic);
         // Returns the latest time since which this many of the links have carried a message.
         let since = |count: usize, times: &BTreeMap<DirectedLink, Instant>, wanted: &dyn Fn(DirectedLink) -> bool| {
