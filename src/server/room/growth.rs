@@ -16,8 +16,8 @@ pub trait SizedTable {
     /// Returns the size of the group that a new entry would create, unless its own size has that.
     fn new_group_bytes(&self, holder: &Holder) -> usize;
 
-    /// Returns the present entry whose room a write with this holder and meta would take over.
-    fn replaced_entry(&self, holder: &Holder, meta: &Meta) -> Option<Entry>;
+    /// Returns the present entry whose room a write with this holder would take over.
+    fn replaced_entry(&self, holder: &Holder) -> Option<Entry>;
 
     /// Returns the credential of a lease, which may be none, if the lease is live.
     fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>>;
@@ -91,7 +91,7 @@ fn entry_growth<T: SizedTable>(
     let bytes = T::entry_bytes(holder, meta, lease);
     // An entry that moves to another account is new there. Otherwise a tenant could pass on its
     // entries to the account without leases, and take its own part again and again.
-    let replaced = table.replaced_entry(holder, meta).filter(|old| account_of(old.lease.as_ref(), None) == account);
+    let replaced = table.replaced_entry(holder).filter(|old| account_of(old.lease.as_ref(), None) == account);
     let growth = match replaced {
         Some(old) => bytes.saturating_sub(T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref())),
         None => bytes + table.new_group_bytes(holder),

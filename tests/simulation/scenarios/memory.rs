@@ -131,19 +131,25 @@ fn m2_without_credentials_leases_get_the_whole_table_and_hidden_ones_make_way() 
 }
 
 #[test]
-fn m2_replaced_metas_do_not_take_the_reserve() {
+fn m2_a_full_table_accepts_every_overwrite_and_frees_the_replaced_metas() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         // The table is above its limit, as after a large last batch.
         nodes.nodes[&1].limit_tables(3 << 20);
         let count = fill(&nodes, 1, "ap", "n").await;
         nodes.nodes[&1].limit_tables(2 << 20);
-        let mut statuses = Vec::new();
+        let used_before = used(&nodes, 1, "ap_table").await;
+
+        let same_size = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "y".repeat(16_000));
         for at in 0..count {
-            statuses.push(register(&nodes, 1, "ap", &format!("n{at}"), 15_999).await.status);
+            let response = nodes.surely(1, "PUT", &format!("/v1/ap/names/n{at}"), &same_size).await;
+            assert_eq!(response.status, 200, "overwrite {at} of {count}");
         }
-        statuses.dedup();
-        assert_eq!(statuses, [200, 507]);
+        assert_eq!(used(&nodes, 1, "ap_table").await, used_before);
+        assert_eq!(nodes.call(1, "GET", "/v1/usage", "").await.json()["ap"]["garbage_bytes"], 0);
+
+        assert_eq!(register(&nodes, 1, "ap", "n0", 0).await.status, 200);
+        assert!(used(&nodes, 1, "ap_table").await <= used_before - 16_000);
         assert_leases_fit(&nodes, 1, "ap").await;
     });
 }

@@ -1,7 +1,7 @@
 //! The memory that each credential takes at this node, and the garbage (protocol M2).
 //!
 //! Garbage is kept for the sake of peers, and callers can neither see nor delete it: leases that
-//! are hidden or have ended, with their grants, and the first meta of a grant that has a later one.
+//! are hidden or have ended, with their grants.
 
 use std::collections::BTreeMap;
 
@@ -65,10 +65,7 @@ impl MapCharges {
     }
 
     fn change_grant(&mut self, held: &CurrentGrant, change: fn(&mut usize, usize)) {
-        // The longer meta is charged, so that nobody can make more garbage than they are charged.
-        let shorter_meta = held.change.as_ref().map_or(0, |later| later.meta.size().min(held.grant.meta.size()));
-        let charged = grant_bytes(held.weight() - shorter_meta);
-        change(&mut self.garbage, grant_bytes(held.weight()) - charged);
+        let charged = grant_bytes(held.weight());
         self.change_bytes(held.grant.lease.as_ref(), |sum| change(sum, charged));
     }
 

@@ -140,7 +140,7 @@ pub fn of_grant(held: &CurrentGrant) -> Entry {
 fn entry(CurrentGrant { grant, .. }: &CurrentGrant, newest: &CurrentGrant) -> Entry {
     Entry {
         holder: grant.holder.clone(),
-        meta: newest.change.as_ref().map_or(&newest.grant.meta, |change| &change.meta).clone(),
+        meta: newest.meta().clone(),
         lease: grant.lease.clone(),
         token: Token::Ap(grant.token()),
         revision: revision(newest.changed()),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, LeaseId, Member, Name, Token, TokenDigest, lease};
+use quorate_api::{Entry, Group, Holder, LeaseId, Member, Meta, Name, Token, TokenDigest, lease};
 
 use super::change_log::ChangeLog;
 use super::charges::MapCharges;
@@ -208,11 +208,18 @@ impl GrantTable {
 
     /// Changes a grant's meta, unless it has a later change. Returns whether there is such a grant.
     pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
-        let Some(grant) = self.get(id).cloned() else { return false };
+        let Some(current) = self.current(id) else { return false };
+        if change.stamp <= current.changed() {
+            return true;
+        }
+
+        let changed = CurrentGrant::new(Arc::clone(&current.grant), Some(change));
+        let grant = Arc::clone(&changed.grant);
+        self.by_run.entry(id.run).or_default().insert(id.number, Arc::clone(&grant));
         self.change_slot(&grant.holder, |slot, charges| {
-            if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id && held.changed() < change.stamp) {
+            if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id) {
                 charges.remove_grant(held);
-                held.change = Some(Box::new(change));
+                *held = changed;
                 charges.add_grant(held);
             }
         });
@@ -347,6 +354,8 @@ impl GrantTable {
         let grants = || self.slots().flat_map(GrantSlot::all).map(|held| &held.grant);
         let is_indexed = |grant: &Arc<Grant>| self.get(grant.id).is_some_and(|known| Arc::ptr_eq(known, grant));
         assert!(grants().count() == self.len() && grants().all(is_indexed), "keys and runs have the same grants");
+        let mut changed = self.slots().flat_map(GrantSlot::all).filter(|held| held.change.is_some());
+        assert!(changed.all(|held| held.grant.meta == Meta::empty()), "a replaced meta is freed");
         let leased = grants().filter_map(|grant| Some((grant.lease.as_ref()?, grant.id))).collect::<BTreeSet<_>>();
         let bound = self.by_lease.iter().flat_map(|(lease, bound)| bound.all.iter().map(move |(_, id)| (lease, *id)));
         assert_eq!(leased, bound.collect(), "keys and leases have the same grants");

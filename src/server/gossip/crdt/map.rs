@@ -272,7 +272,7 @@ impl ReplicatedMap {
         if self.grants.get(id).is_some() {
             return;
         }
-        self.grants.insert(CurrentGrant { grant, change: change.map(Box::new) });
+        self.grants.insert(CurrentGrant::new(grant, change));
         if let Some(change) = self.early_metas.remove(&id) {
             self.grants.set_meta(id, change);
         }
@@ -295,14 +295,8 @@ impl SizedTable for ReplicatedMap {
         }
     }
 
-    fn replaced_entry(&self, holder: &Holder, meta: &Meta) -> Option<Entry> {
-        let entry = self.grants.entry(holder)?;
-        // A grant keeps its first meta beside the latest one. A tenant that has reached its limit
-        // must not fill the room of the others with such garbage.
-        let has_first_meta = self.grants.slot(holder)?.all().iter().any(|held| held.change.is_none());
-        let makes_garbage = has_first_meta && entry.meta != *meta;
-        let has_much_garbage = 3 * self.grants.charges.garbage > self.bytes();
-        (!(makes_garbage && has_much_garbage)).then_some(entry)
+    fn replaced_entry(&self, holder: &Holder) -> Option<Entry> {
+        self.grants.entry(holder)
     }
 
     fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>> {

@@ -51,7 +51,7 @@ pub enum Operation {
     },
 }
 
-/// One registration or membership, from its beginning to its end. Its fields never change.
+/// One registration or membership, from its beginning to its end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     pub id: OpId,
@@ -61,7 +61,8 @@ pub struct Grant {
     pub holder: Holder,
     /// The lease that the grant ends with.
     pub lease: Option<LeaseId>,
-    /// The meta that the grant began with.
+    /// The meta that the grant began with, until a [`CurrentGrant`] drops it. No other field ever
+    /// changes.
     pub meta: Meta,
     /// By the wall clock of the node that made the grant.
     pub since: UnixMillis,
@@ -71,6 +72,9 @@ pub struct Grant {
 }
 
 /// A grant with its latest meta change.
+///
+/// A grant that has a change no longer has its first meta, so that an overwrite takes no more room
+/// (protocol M2). Such a grant must therefore never be sent without its change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CurrentGrant {
     pub grant: Arc<Grant>,
@@ -78,10 +82,23 @@ pub struct CurrentGrant {
 }
 
 impl CurrentGrant {
+    /// Combines a grant with its latest change, and drops the meta that the change replaces.
+    pub fn new(mut grant: Arc<Grant>, change: Option<MetaChange>) -> Self {
+        if change.is_some() && grant.meta != Meta::empty() {
+            // The log of operations may share the grant, and has to keep the original.
+            Arc::make_mut(&mut grant).meta = Meta::empty();
+        }
+        Self { grant, change: change.map(Box::new) }
+    }
+
+    pub fn meta(&self) -> &Meta {
+        self.change.as_ref().map_or(&self.grant.meta, |change| &change.meta)
+    }
+
     /// Returns about how many bytes the grant takes in a message, or in memory if nothing else
     /// holds it.
     pub fn weight(&self) -> usize {
-        self.grant.weight() + self.change.as_ref().map_or(0, |change| change.meta.size())
+        self.grant.weight() - self.grant.meta.size() + self.meta().size()
     }
 
     /// Returns when the grant last changed.

@@ -131,7 +131,7 @@ impl SizedTable for Table {
         0
     }
 
-    fn replaced_entry(&self, holder: &Holder, _: &Meta) -> Option<Entry> {
+    fn replaced_entry(&self, holder: &Holder) -> Option<Entry> {
         self.entry_of(holder)
     }
 
