@@ -1,4 +1,4 @@
-# Runs one Erlang node. PREVENT_OVERLAP and REDIAL_MS come from the environment.
+# Runs one Erlang node.
 #
 # With OTP's own net_ticktime and net_setuptime, 60 s and 7 s, no node would notice a cut of seconds.
 set -eu
@@ -8,5 +8,5 @@ cd "$data"
 HOME=$data exec erl -noshell -noinput +sbwt none -name "n$distribution@$address" -setcookie quorate \
     -pa . -start_epmd false -epmd_module registry_node \
     -kernel inet_dist_use_interface "{$(echo "$address" | tr . ,)}" net_ticktime 1 net_setuptime 1 \
-    prevent_overlapping_partitions "$PREVENT_OVERLAP" \
-    -run registry_node start "$address" "$http" "$REDIAL_MS" "$peers"
+    prevent_overlapping_partitions true \
+    -run registry_node start "$address" "$http" "$peers"

@@ -58,11 +58,10 @@ class Erlang:
     def facts(self):
         state = self._call("/state")
         times = f"net_ticktime {state['ticktime']} s (OTP's own: 60 s), net_setuptime 1 s (7 s)"
-        redials = f"every {state['redial_ms']} ms" if state["redial_ms"] else "nobody, as OTP itself"
         return {"facts": {
             "program": f"Erlang/OTP {state['version']}, {times}",
             "prevent_overlapping_partitions": state["prevents_overlap"],
-            "who dials servers that were lost": redials,
+            "who dials servers that were lost": "nobody but OTP itself",
         }}
 
 

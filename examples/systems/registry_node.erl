@@ -1,9 +1,8 @@
 %% One Erlang node whose `global` and `pg` can be called over HTTP.
 %%
-%%   erl … -run registry_node start ADDRESS PORT REDIAL_MS PEER,PEER,…
+%%   erl … -run registry_node start ADDRESS PORT PEER,PEER,…
 %%
-%% The node connects to each peer once. After that it connects to nobody, as OTP does by itself, unless
-%% REDIAL_MS is above 0: then it connects to lost peers again, with that pause.
+%% The node connects to each peer once. After that, only OTP itself may connect the nodes again.
 %%
 %% Owners and members are processes. A process is named NODE/ID.SERIAL.CREATION, which is unique even
 %% after the node has restarted. Arguments are in the query, answers are JSON.
@@ -11,25 +10,23 @@
 -export([start/1]).
 -export([start_link/0, register_node/3, listen_port_please/2, port_please/2, address_please/3]).
 
-start([Address, Port, Redial, Peers]) ->
+start([Address, Port, Peers]) ->
     process_flag(trap_exit, true),
     processes = ets:new(processes, [named_table, public]),
     members = ets:new(members, [named_table, public]),
     killed = ets:new(killed, [named_table, public]),
-    persistent_term:put(redial_ms, list_to_integer(Redial)),
     {ok, _} = pg:start(pg),
     {ok, Ip} = inet:parse_address(Address),
     Options = [binary, {ip, Ip}, {packet, http_bin}, {active, false}, {reuseaddr, true}, {nodelay, true}, {backlog, 256}],
     {ok, Listener} = gen_tcp:listen(list_to_integer(Port), Options),
     Others = [list_to_atom(Peer) || Peer <- string:lexemes(Peers, ","), Peer =/= atom_to_list(node())],
-    [spawn_link(fun() -> connect(Peer, list_to_integer(Redial)) end) || Peer <- Others],
+    [spawn_link(fun() -> connect(Peer) end) || Peer <- Others],
     accept(Listener).
 
-connect(Peer, Redial) ->
+connect(Peer) ->
     case net_kernel:connect_node(Peer) of
-        true when Redial =:= 0 -> ok;
-        true -> timer:sleep(Redial), connect(Peer, Redial);
-        _ -> timer:sleep(max(Redial, 200)), connect(Peer, Redial)
+        true -> ok;
+        _ -> timer:sleep(200), connect(Peer)
     end.
 
 %% ---- in the place of epmd, which would outlive the run: the node nPORT@ADDRESS listens on that port
@@ -87,7 +84,6 @@ answer(Uri) ->
 
 call(<<"/state">>, _) ->
     #{nodes => length(nodes()), version => list_to_binary(erlang:system_info(otp_release)),
-      redial_ms => persistent_term:get(redial_ms),
       prevents_overlap => application:get_env(kernel, prevent_overlapping_partitions, null),
       ticktime => net_kernel:get_net_ticktime(), killed => [Process || {Process} <- ets:tab2list(killed)]};
 %% Starts a process at this node that can own names and join groups.

@@ -88,18 +88,14 @@ fn consul_and_cp_behind_our_agent_are_linearizable_through_one_adapter() {
 
 #[test]
 #[ignore = "long: other people's systems"]
-fn global_has_two_owners_until_somebody_dials_again_and_then_kills_one() {
+fn global_gives_one_name_to_both_sides_of_a_partition() {
     // Long enough for calls that were under way at a cut to end before the heal. Otherwise they
     // would reconnect the nodes.
-    let Some(report) = through_halves("erlang-global,erlang-global-redial", "24") else { return };
+    let Some(report) = through_halves("erlang-global", "24") else { return };
     let found = of(&report, "erlang-global");
     assert_ne!(found["duplicates"]["names"], 0, "{}", found["promises"]);
     // The links are healed, and the nodes stay apart.
     assert_eq!(verdict(found, "agreement"), "violated", "{}", found["promises"]);
-    let found = of(&report, "erlang-global-redial");
-    assert_ne!(found["duplicates"]["names"], 0, "{}", found["promises"]);
-    assert_eq!(verdict(found, "agreement"), "holds", "{}", found["promises"]);
-    assert_ne!(fact(found, "processes killed by a conflict"), "0");
 }
 
 #[test]

@@ -31,9 +31,9 @@ pub struct CompareArgs {
     /// The systems to compare, separated by commas. Ours: cp, ap, cp-stale, ap-quorum, cp-agent.
     /// Yours: maelstrom:COMMAND (a node for Maelstrom's lin-kv), maelstrom-broadcast:COMMAND,
     /// FILE.toml (a real server, see docs/your-system.md). Other software: etcd, etcd-stale,
-    /// zookeeper, consul, erlang-global, erlang-global-overlap, erlang-global-redial, erlang-pg,
-    /// postgresql. Teaching models: caspaxos (a majority decides, nobody leads), 2pc (all vote, and
-    /// wait for the outcome), 3pc (nobody waits, so both sides of a partition decide)
+    /// zookeeper, consul, erlang-global, erlang-pg, postgresql. Teaching models: caspaxos (a
+    /// majority decides, nobody leads), 2pc (all vote, and wait for the outcome), 3pc (nobody
+    /// waits, so both sides of a partition decide)
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "cp,ap")]
     pub systems: Vec<String>,
     /// Nodes of each system

@@ -23,8 +23,6 @@ const FILES: &[(&str, &str)] = files![
     "cp-agent.toml",
     "consul_adapter.py",
     "erlang-global.toml",
-    "erlang-global-overlap.toml",
-    "erlang-global-redial.toml",
     "erlang-pg.toml",
     "erlang.sh",
     "erlang_adapter.py",
