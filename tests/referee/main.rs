@@ -7,6 +7,7 @@ mod comparison;
 mod conflict_checks;
 mod controls;
 mod corpus;
+mod disks_and_clocks;
 mod faults;
 mod figures;
 mod first_screen;

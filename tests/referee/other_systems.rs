@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use quorate_referee::internals::systems::{clock, disk};
 use quorate_referee::network;
 use serde_json::Value;
 use test_support::{skipped, temporary};
@@ -133,6 +134,26 @@ fn other_systems_recover_from_kills_and_pauses_with_their_data() {
         if system != "erlang-pg" {
             assert_eq!(verdict(found, "nothing-lost"), "holds", "{system}: {}", found["promises"]);
             assert_eq!(verdict(found, "linearizable-writes"), "holds", "{system}: {}", found["promises"]);
+        }
+    }
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn etcd_and_postgresql_survive_disk_faults_and_only_postgresql_can_be_skewed() {
+    if let Some(why) = disk::missing().or(clock::library().is_none().then(|| clock::MISSING.to_owned())) {
+        return skipped(&why);
+    }
+    let faults = "power-cut,disk-full,skew";
+    let arguments = ["--nodes", "3", "--seed", "32", "--faults", faults, "--seconds-per-system", "30", "--rate", "50"];
+    let Some(report) = report("etcd,postgresql", &arguments) else { return };
+    for system in ["etcd", "postgresql"] {
+        let found = of(&report, system);
+        assert_eq!(verdict(found, "nothing-lost"), "holds", "{system}: {}", found["promises"]);
+        for fault in found["faults"].as_array().unwrap() {
+            // etcd is written in Go. It may load libfaketime, but never calls it.
+            let expected = if system == "etcd" && fault["kind"] == "skew" { "skipped" } else { "installed" };
+            assert_eq!(fault["state"], expected, "{system}: {fault}");
         }
     }
 }

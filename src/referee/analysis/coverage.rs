@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
-use crate::run::history::{FaultState, Operation, Side};
+use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED, Operation, Side};
 use crate::run::system::{Promises, UNREAD};
 use crate::run::workload::clients::READ_TRIES;
 
@@ -20,6 +20,12 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     let doubtful = timeline.faults.all.iter().filter(|fault| fault.is_doubtful()).count();
     if doubtful > 0 {
         doubts.push(format!("it is not certain that {} took hold", plural(doubtful, "fault")));
+    }
+    for fault in timeline.faults.felt() {
+        // A server that stays down never shows what it has lost.
+        if fault.end_detail.contains(NOT_STARTED) || fault.end_detail.contains(NOT_REPAIRED) {
+            doubts.push(format!("after {}, {}", fault.kind, fault.end_detail));
+        }
     }
     if let Some(at) = failed_probe(timeline) {
         doubts.push(format!("the probe at {} found links that were not as the schedule wants them", seconds(at)));

@@ -453,6 +453,9 @@ pub const MISFIT: &str = "the answer does not fit the call";
 
 /// Words in the details of a fault's end if a server exited when it was restarted.
 pub const NOT_STARTED: &str = "did not start again";
+/// Words in the details of a fault's end if a server keeps rejecting its corrupted files. The
+/// server is right to do so, but the rest of the run proves less.
+pub const NOT_REPAIRED: &str = "could not be repaired";
 
 /// State that one node shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -307,6 +307,11 @@ pub trait Running: Send + Sync {
             _ => Some(format!("{NOT_DONE}: {action}")),
         }
     }
+    /// Returns the node whose server handles the requests of this node. That is another node only
+    /// in a system with fewer servers than nodes.
+    fn server_of(&self, node: NodeId) -> NodeId {
+        node
+    }
     /// Breaks exactly these links and repairs all others, on all nodes that are not stopped.
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()>;
     /// Returns the peers that a node reaches now. Error: the node itself did not answer.
@@ -367,6 +372,11 @@ pub trait Running: Send + Sync {
     /// clients or ends.
     async fn corrupt(&self, _node: NodeId, _seed: u64) -> anyhow::Result<CorruptionOutcome> {
         anyhow::bail!(NOT_DONE)
+    }
+    /// Brings back a node that does not run on its corrupted files, as an operator would. The error
+    /// is a [`StartFailure`] if the referee has no safe way to do that.
+    async fn repair(&self, node: NodeId) -> anyhow::Result<()> {
+        self.replace(node).await
     }
     /// Returns the state that a node shows, whatever others know. Only for systems with
     /// [`Abilities::views`].

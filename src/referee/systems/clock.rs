@@ -6,11 +6,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use jiff::Timestamp;
 
 /// The reason why clocks cannot be set here.
 pub const MISSING: &str = "libfaketime is not installed: apt-get install libfaketime";
+
+/// The precision of a measured clock: the program that shows the time takes a moment to start.
+const CLOCK_ERROR_MS: u64 = 2_000;
 
 /// The directories of libfaketime on Debian, Fedora and Homebrew.
 const LIBRARY_DIRS: [&str; 7] = [
@@ -38,7 +41,8 @@ pub struct NodeClock {
 impl NodeClock {
     /// Creates a clock that is right.
     pub fn new(library: &Path, file: PathBuf) -> io::Result<Self> {
-        let clock = Self { library: library.to_owned(), file };
+        // A server may run in another directory.
+        let clock = Self { library: library.to_owned(), file: std::path::absolute(file)? };
         clock.set_offset(0)?;
         Ok(clock)
     }
@@ -49,8 +53,34 @@ impl NodeClock {
         command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("DONT_FAKE_MONOTONIC", "1");
     }
 
-    /// Sets the clock off from the machine's clock.
-    pub fn set_offset(&self, offset_ms: i64) -> io::Result<()> {
+    /// Sets the clock off from the machine's clock, and checks that a process is attached to it.
+    pub fn skew(&self, process: u32, offset_ms: i64) -> anyhow::Result<()> {
+        self.set_offset(offset_ms)?;
+        ensure!(self.is_used_by(process), "it does not go by its clock");
+        let measured = self.measure_offset_ms()?;
+        ensure!(measured.abs_diff(offset_ms) < CLOCK_ERROR_MS, "its clock is off by {measured} ms, not {offset_ms}");
+        Ok(())
+    }
+
+    /// Returns a function that says whether any process has read the clock since this call.
+    ///
+    /// That a process has loaded the library proves little: a Go program may load it, and still
+    /// asks the kernel for the time.
+    #[cfg(target_os = "linux")]
+    pub fn watch_reads(&self) -> io::Result<impl Fn() -> bool + use<>> {
+        use rustix::fs::inotify::{CreateFlags, WatchFlags, add_watch, init};
+
+        let events = init(CreateFlags::CLOEXEC)?;
+        add_watch(&events, &self.file, WatchFlags::ACCESS | WatchFlags::ONESHOT)?;
+        Ok(move || rustix::io::ioctl_fionread(&events).is_ok_and(|bytes| bytes > 0))
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub fn watch_reads(&self) -> io::Result<fn() -> bool> {
+        Ok(|| false)
+    }
+
+    fn set_offset(&self, offset_ms: i64) -> io::Result<()> {
         // Renamed into place, so that nobody reads half of it.
         let new = self.file.with_extension("new");
         fs::write(&new, format!("{:+.3}\n", offset_ms as f64 / 1e3))?;
@@ -58,7 +88,7 @@ impl NodeClock {
     }
 
     /// Measures the offset with a program that uses the clock.
-    pub fn measure_offset_ms(&self) -> anyhow::Result<i64> {
+    fn measure_offset_ms(&self) -> anyhow::Result<i64> {
         let mut date = Command::new("date");
         date.arg("+%s%3N");
         self.attach(&mut date);
@@ -68,7 +98,7 @@ impl NodeClock {
     }
 
     /// Returns whether a process has loaded the library.
-    pub fn is_used_by(&self, process: u32) -> bool {
+    fn is_used_by(&self, process: u32) -> bool {
         let maps = fs::read_to_string(format!("/proc/{process}/maps")).unwrap_or_default();
         maps.contains(&*self.library.to_string_lossy())
     }

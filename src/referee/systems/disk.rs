@@ -4,7 +4,8 @@
 //! Only this process and its children see the mount; the kernel removes it with the last of them.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::hash::{DefaultHasher, Hasher};
+use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -43,7 +44,7 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
-    /// Returns the size of a disk in bytes, which is enough for any run.
+    /// Returns the size of a disk in bytes, which is enough for any run of our own nodes.
     fn size(self) -> u64 {
         match self {
             Self::Ext4 => 256 << 20,
@@ -73,6 +74,7 @@ impl FileSystem {
 /// A file system that is mounted until it is dropped.
 pub struct NodeDisk {
     file_system: FileSystem,
+    size: u64,
     image: PathBuf,
     mount_point: PathBuf,
 }
@@ -96,10 +98,15 @@ impl NodeDisk {
 
     /// Does the same as [`new`](Self::new) with any file system.
     pub fn with_file_system(mount_point: &Path, file_system: FileSystem) -> anyhow::Result<Self> {
+        Self::with_size(mount_point, file_system, file_system.size())
+    }
+
+    /// Does the same as [`new`](Self::new) with any file system and any size in bytes.
+    pub fn with_size(mount_point: &Path, file_system: FileSystem, size: u64) -> anyhow::Result<Self> {
         let image = mount_point.with_extension("disk");
-        File::create(&image)?.set_len(file_system.size())?;
+        File::create(&image)?.set_len(size)?;
         fs::create_dir_all(mount_point)?;
-        let disk = Self { file_system, image, mount_point: mount_point.to_owned() };
+        let disk = Self { file_system, size, image, mount_point: mount_point.to_owned() };
         let (program, args) = file_system.format_command();
         run_tool(Command::new(program).args(args).arg(&disk.image), "")?;
         disk.mount()?;
@@ -109,6 +116,11 @@ impl NodeDisk {
     fn mount(&self) -> anyhow::Result<()> {
         let options = self.file_system.mount_options();
         run_tool(Command::new("mount").args(["-o", options]).arg(&self.image).arg(&self.mount_point), "")
+    }
+
+    /// Makes everything durable that has been written so far.
+    pub fn sync(&self) -> anyhow::Result<()> {
+        run_tool(Command::new("sync").arg("-f").arg(&self.mount_point), "")
     }
 
     /// Loses everything that has not reached the device, as a power failure does, and mounts what
@@ -145,7 +157,7 @@ impl NodeDisk {
         let path = self.mount_point.join(FILLER);
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
         // Reserved, not written: writing would take as long as on the disk below.
-        let (mut reserved, mut piece) = (0, self.file_system.size());
+        let (mut reserved, mut piece) = (0, self.size);
         while piece >= BLOCK {
             match fallocate(&file, FallocateFlags::empty(), reserved, piece) {
                 Ok(()) => reserved += piece,
@@ -153,7 +165,9 @@ impl NodeDisk {
                 Err(why) => return Err(why).with_context(|| format!("cannot fill {}", path.display())),
             }
         }
-        match file.write_all(&vec![0x5a; BLOCK as usize]).and_then(|()| file.sync_data()) {
+        // The server may have freed some space in the meantime.
+        let append_block = |_| file.write_all(&[0x5a; BLOCK as usize]).and_then(|()| file.sync_data());
+        match (0..self.size / BLOCK).try_for_each(append_block) {
             Err(full) if full.kind() == io::ErrorKind::StorageFull => Ok(()),
             Err(why) => Err(why).with_context(|| format!("cannot fill {}", path.display())),
             Ok(()) => bail!("{} takes more than there was room for", path.display()),
@@ -182,14 +196,48 @@ impl Drop for NodeDisk {
 const FLIPS: [usize; 3] = [1, 8, 64];
 /// Smaller files hold too little to be worth damaging.
 const DAMAGED_SIZE_MIN: u64 = 64;
+/// A file that begins with so many zeros is taken for preallocated space without any data.
+const UNUSED_PREFIX_BYTES: u64 = 64 << 10;
+
+/// The damage that [`damage_file`] has done.
+pub struct FileDamage {
+    pub description: String,
+    path: PathBuf,
+    original: Vec<u8>,
+    damaged_hash: u64,
+}
+
+impl FileDamage {
+    /// Restores the file, unless the server has changed or removed it since. Restoring the file
+    /// would then roll back writes, and the server would be blamed for their loss.
+    pub fn undo(self) -> io::Result<()> {
+        if hash_file(&self.path).ok() != Some(self.damaged_hash) {
+            return Ok(());
+        }
+        let mut file = OpenOptions::new().write(true).open(&self.path)?;
+        file.write_all(&self.original)?;
+        file.sync_all()
+    }
+}
+
+fn hash_file(path: &Path) -> io::Result<u64> {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(&fs::read(path)?);
+    Ok(hasher.finish())
+}
+
+/// Returns whether a directory certainly has no file that a fault could damage.
+pub fn has_no_data(dir: &Path) -> bool {
+    let mut files = Vec::new();
+    list_data_files(dir, &mut files).is_ok() && files.is_empty()
+}
 
 /// Damages one file below a directory, as a failing disk does: flips bits, or cuts off the last
-/// third. Returns a description.
-pub fn damage_file(dir: &Path, seed: u64) -> io::Result<String> {
+/// third.
+pub fn damage_file(dir: &Path, seed: u64) -> io::Result<FileDamage> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut files = Vec::new();
-    list_files(dir, &mut files)?;
-    files.retain(|(size, _)| *size >= DAMAGED_SIZE_MIN);
+    list_data_files(dir, &mut files)?;
     // The order of a directory differs from run to run.
     files.sort_by(|one, other| one.1.cmp(&other.1));
     let any = rng.random_bool(0.5).then(|| files.choose(&mut rng)).flatten();
@@ -201,38 +249,63 @@ pub fn damage_file(dir: &Path, seed: u64) -> io::Result<String> {
     // A file may be longer than its content.
     let filled = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let file = OpenOptions::new().write(true).open(path)?;
-    if rng.random_bool(0.25) {
+    let description = if rng.random_bool(0.25) {
         let left = filled as u64 * 2 / 3;
         file.set_len(left)?;
-        return Ok(format!("{name} cut from {size} to {left} bytes"));
-    }
-    let used = (0..filled).filter(|at| content[*at] != 0).collect::<Vec<_>>();
-    let flips = FLIPS[rng.random_range(0..FLIPS.len())].min(used.len());
-    for _ in 0..flips {
-        let at = used[rng.random_range(0..used.len())];
-        let flipped = content[at] ^ (1 << rng.random_range(0..8));
-        file.write_all_at(&[flipped], at as u64)?;
-    }
+        format!("{name} cut from {size} to {left} bytes")
+    } else {
+        let used = (0..filled).filter(|at| content[*at] != 0).collect::<Vec<_>>();
+        let flips = FLIPS[rng.random_range(0..FLIPS.len())].min(used.len());
+        for _ in 0..flips {
+            let at = used[rng.random_range(0..used.len())];
+            let flipped = content[at] ^ (1 << rng.random_range(0..8));
+            file.write_all_at(&[flipped], at as u64)?;
+        }
+        format!("{flips} bits of {name} changed")
+    };
     file.sync_all()?;
-    Ok(format!("{flips} bits of {name} changed"))
+    Ok(FileDamage { description, path: path.clone(), original: content, damaged_hash: hash_file(path)? })
 }
 
-fn list_files(dir: &Path, files: &mut Vec<(u64, PathBuf)>) -> io::Result<()> {
+/// Adds the size and the path of each file below a directory that holds data.
+fn list_data_files(dir: &Path, files: &mut Vec<(u64, PathBuf)>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let kind = entry.file_type()?;
-        if kind.is_dir() {
-            list_files(&entry.path(), files)?;
-        } else if kind.is_file() {
-            files.push((entry.metadata()?.len(), entry.path()));
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() {
+            list_data_files(&entry.path(), files)?;
+        } else if metadata.is_file() && metadata.len() >= DAMAGED_SIZE_MIN && !is_unused(&entry.path())? {
+            files.push((metadata.len(), entry.path()));
         }
     }
     Ok(())
 }
 
+fn is_unused(path: &Path) -> io::Result<bool> {
+    let mut prefix = Vec::new();
+    File::open(path)?.take(UNUSED_PREFIX_BYTES).read_to_end(&mut prefix)?;
+    Ok(prefix.iter().all(|byte| *byte == 0))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn damage_is_undone_unless_the_file_was_written_since() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        for seed in 0..10 {
+            fs::write(&path, [1; 600]).unwrap();
+            damage_file(dir.path(), seed).unwrap().undo().unwrap();
+            assert_eq!(fs::read(&path).unwrap(), [1; 600]);
+
+            let damage = damage_file(dir.path(), seed).unwrap();
+            fs::write(&path, [2; 600]).unwrap();
+            damage.undo().unwrap();
+            assert_eq!(fs::read(&path).unwrap(), [2; 600]);
+        }
+    }
 
     #[test]
     fn damage_is_deterministic_and_never_empty() {
@@ -242,6 +315,7 @@ mod tests {
             fs::write(dir.path().join("tiny"), [1; 8]).unwrap();
             fs::write(dir.path().join("small"), [1; 600]).unwrap();
             fs::write(dir.path().join("below/large"), [7; 9_000]).unwrap();
+            fs::write(dir.path().join("preallocated"), [0; 10_000]).unwrap();
             damage_file(dir.path(), seed).unwrap();
             assert_eq!(fs::read(dir.path().join("tiny")).unwrap(), [1; 8]);
             [fs::read(dir.path().join("small")).unwrap(), fs::read(dir.path().join("below/large")).unwrap()]

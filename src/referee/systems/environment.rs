@@ -12,6 +12,7 @@ use anyhow::Context;
 use quorate_api::NodeId;
 use rand::RngExt;
 
+use super::clock::NodeClock;
 use super::network::{self, Network};
 use super::{clock, disk};
 use crate::run::faults::actions::ActionName;
@@ -60,6 +61,23 @@ impl TestEnvironment {
             self.network = Some(Arc::new(Network::new(nodes)?));
         }
         Ok(self)
+    }
+
+    /// Returns what this environment lacks for a fault of disks or clocks.
+    pub(super) fn lacks(&self, action: ActionName) -> Option<String> {
+        match action {
+            ActionName::Skew if self.clock_library.is_none() => Some(clock::MISSING.to_owned()),
+            ActionName::FillDisk | ActionName::CutPower if !self.has_disks => {
+                Some(disk::missing().unwrap_or_else(|| "no disks were prepared for this run".to_owned()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Creates the wall clock of a node, if the faults of the run need one.
+    pub(super) fn create_clock(&self, node: NodeId) -> io::Result<Option<NodeClock>> {
+        let file = self.data_dir(node).with_extension("clock");
+        self.clock_library.as_ref().map(|library| NodeClock::new(library, file)).transpose()
     }
 
     /// Returns the same environment with a directory for one system.

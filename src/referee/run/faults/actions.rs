@@ -1,5 +1,6 @@
 //! The list of all actions: what can be done to nodes and links until it is undone.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -169,6 +170,20 @@ impl FaultAction {
             Self::Skew(Skew { offsets_ms }) => replace(offsets_ms, |(node, offset_ms)| (new(node), offset_ms)),
             Self::Transfer(Transfer { to }) => *to = new(*to),
         }
+    }
+
+    /// Moves a fault of single disks or clocks from each node to its server, because the fault
+    /// would do nothing at a node that only has clients. No server is hit twice.
+    pub(super) fn move_to_servers(&mut self, server_of: impl Fn(NodeId) -> NodeId) {
+        let mut servers = BTreeSet::new();
+        match self {
+            Self::FillDisk(FillDisk { nodes }) | Self::Corrupt(Corrupt { nodes, .. }) => {
+                nodes.retain(|node| servers.insert(server_of(*node)));
+            }
+            Self::Skew(Skew { offsets_ms }) => offsets_ms.retain(|(node, _)| servers.insert(server_of(*node))),
+            _ => return,
+        }
+        self.renumber(server_of);
     }
 
     /// Returns the links that carry nothing while the action lasts.

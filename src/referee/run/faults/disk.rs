@@ -3,9 +3,10 @@
 use quorate_api::DiskFault;
 
 use super::family::*;
-use super::membership::replace;
+use super::membership::REPLACE_TIMEOUT;
 use super::process::{RESTART_TIMEOUT, kill, restart};
-use crate::run::system::CorruptionOutcome;
+use crate::run::history::NOT_REPAIRED;
+use crate::run::system::{CorruptionOutcome, StartFailure};
 
 /// The power fails under heavy writes and just before a sync, which can damage files. Every second
 /// time it fails at an arbitrary instant, so that a loss of writes is not hidden by such damage.
@@ -121,7 +122,7 @@ impl Action for FillDisk {
     }
 }
 
-/// SIGKILL, changed files and a start. Nodes that do not run on such files are replaced later.
+/// SIGKILL, changed files and a start. Nodes that do not run on such files are repaired later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corrupt {
     pub nodes: Vec<NodeId>,
@@ -153,7 +154,15 @@ impl Action for Corrupt {
         // A node that started may have ended later, when it read a changed part.
         let has_ended = |node: &NodeId| !run.active_faults().is_up(*node) || !run.running.runs(*node);
         let ended = self.nodes.iter().copied().filter(has_ended).collect::<Vec<_>>();
-        replace(run, &ended).await
+        let mut failures = Vec::new();
+        for node in ended {
+            let Err(error) = within(REPLACE_TIMEOUT, run.running.repair(node)).await else { continue };
+            let StartFailure(last_message) =
+                error.downcast().map_err(|error| NemesisError::new(format!("repairing node {node}"), error))?;
+            run.active_faults().set_failed(node);
+            failures.push(format!("server {node} {NOT_REPAIRED}: {last_message}"));
+        }
+        installed(failures.join("; "))
     }
 }
 

@@ -4,7 +4,7 @@ use super::family::*;
 use super::process::kill;
 
 /// How long it may take to remove a member and to add another one.
-const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
+pub(super) const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A node is removed for good and another one takes its place: once the leader, once another node.
 pub(super) const MEMBERSHIP: FaultSpec = FaultSpec {
@@ -41,7 +41,7 @@ impl Action for Replace {
     }
 
     async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        replace(run, &self.nodes).await
+        on_all(&self.nodes, "replacing", REPLACE_TIMEOUT, |node| run.running.replace(node)).await
     }
 }
 
@@ -68,9 +68,4 @@ impl Action for Transfer {
     async fn end(&self, _: &RunContext, _: &Fault) -> ActionResult {
         installed("")
     }
-}
-
-/// Puts new members in the places of killed nodes.
-pub(super) async fn replace(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
-    on_all(nodes, "replacing", REPLACE_TIMEOUT, |node| run.running.replace(node)).await
 }

@@ -73,7 +73,10 @@ async fn carry_out_steps(
     if let Some(leader) = leader {
         steps = steps.iter().map(|step| step.aimed_at(leader, run.running.nodes().len())).collect();
     }
-    try_join_all(steps.iter().map(|fault| Injection { run: &run, fault, leader }.carry_out(&phases))).await?;
+    // The schedule keeps the planned nodes, because other systems repeat it.
+    let mut injected = steps.clone();
+    injected.iter_mut().for_each(|step| step.action.move_to_servers(|node| run.running.server_of(node)));
+    try_join_all(injected.iter().map(|fault| Injection { run: &run, fault, leader }.carry_out(&phases))).await?;
     Ok(steps)
 }
 

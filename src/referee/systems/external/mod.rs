@@ -4,43 +4,54 @@
 //! - [`mod@file`]: the file and its placeholders
 //! - [`adapter`]: the requests to an adapter, and their answers
 //! - [`node`]: a server with its adapter
+//! - [`storage`]: the data directory and the disk of a node
 //! - [`built_in`]: etcd, ZooKeeper and the others, which are such files too
 
 mod adapter;
 pub mod built_in;
 mod file;
 mod node;
+mod storage;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use async_trait::async_trait;
 use futures_util::future::{join_all, try_join_all};
 use quorate_api::NodeId;
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use self::file::{SystemFile, fill};
 use self::node::ExternalNode;
+use self::storage::NodeStorage;
+use super::clock;
+use super::disk::{self, NodeDisk};
 use super::environment::{TestEnvironment, create_dir};
 use super::network::Network;
 use super::process::{ChildSpawner, run_tool, shell_word};
-use super::program::{Program, first_breakdown};
+use super::program::Program;
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, ADAPTER_TIME, Abilities, NOT_DONE, Pace, Promises, Reach, Running, SERVERS, System, SystemClient,
+    ABOUT, ADAPTER_TIME, Abilities, CorruptionOutcome, NOT_DONE, Pace, Promises, Reach, Running, SERVERS, StartFailure,
+    System, SystemClient, WARNING,
 };
 
 /// The first port of a node that has an address of its own.
 const FIRST_PORT: u16 = 7_100;
 const NO_NAMESPACES: &str = "needs --net netns: only the kernel can cut its links";
+const FAKETIME_ADVICE: &str = "For the fault skew the servers run with libfaketime, which breaks some programs. See \
+                               \"Disks and clocks\" in docs/your-system.md";
+const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
 pub struct ExternalSystem {
@@ -72,6 +83,12 @@ impl ExternalSystem {
         if self.is_built_in { built_in::unpack(&self.home) } else { Ok(()) }
     }
 
+    /// Returns the node that runs the server of this node. Nodes without a server of their own take
+    /// the servers in turn.
+    fn server_of(&self, node: NodeId) -> NodeId {
+        self.file.servers.map_or(node, |servers| (node - 1) % servers.get() as NodeId + 1)
+    }
+
     /// Returns the nodes with their commands, not started yet.
     fn create_nodes(&self, count: usize) -> anyhow::Result<BTreeMap<NodeId, ExternalNode>> {
         let Self { file, environment, .. } = self;
@@ -81,19 +98,21 @@ impl ExternalSystem {
         let names = file.ports.get_ref();
         let addresses = environment.addresses(servers, &(FIRST_PORT..).take(names.len()).collect::<Vec<_>>())?;
         let values_of = |node: NodeId| {
-            // Nodes without a server of their own take the servers in turn.
-            let at = &addresses[&servers[(node as usize - 1) % servers.len()]];
+            let at = &addresses[&self.server_of(node)];
             let ports = names.iter().zip(at).map(|(name, at)| (name.as_str(), at.port().to_string()));
             ports.chain([("node", node.to_string()), ("address", at[0].ip().to_string())]).collect::<BTreeMap<_, _>>()
         };
         let peers = servers.iter().map(|node| fill(&file.peer(), &values_of(*node))).collect::<Vec<_>>().join(",");
         let path = |path: &Path| anyhow::Ok(shell_word(&std::path::absolute(path)?.to_string_lossy()));
+        create_dir(&environment.dir)?;
         let create = |id: NodeId| {
-            let (data_dir, log) = (environment.data_dir(id), environment.log_file(id));
-            create_dir(&data_dir)?;
+            let has_server = servers.contains(&id);
+            let storage = NodeStorage::new(environment.data_dir(id), has_server && environment.has_disks)?;
+            let clock = if has_server { environment.create_clock(id)? } else { None };
+            let log = environment.log_file(id);
             let mut values = values_of(id);
             values.extend([("peers", peers.clone()), ("servers", servers.len().to_string())]);
-            values.extend([("data", path(&data_dir)?), ("shared", path(&environment.dir)?)]);
+            values.extend([("data", path(&storage.data_dir)?), ("shared", path(&environment.dir)?)]);
             values.insert("quorate", path(&environment.program)?);
             let program = |role: &str, command: &str, log, stop_signal| {
                 Program::new(format!("the {role} of node {id}"), &fill(command, &values), log, stop_signal)
@@ -101,10 +120,9 @@ impl ExternalSystem {
             let mut adapter =
                 program("adapter", file.adapter.get_ref(), log.with_extension("adapter.log"), Signal::KILL);
             adapter.is_built_in = self.is_built_in;
-            let server =
-                servers.contains(&id).then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
+            let server = has_server.then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
             let (adapter, abilities) = (Arc::new(adapter), file.abilities());
-            Ok((id, ExternalNode { id, adapter, server, requests: Arc::default(), abilities, data_dir }))
+            Ok((id, ExternalNode { id, adapter, server, requests: Arc::default(), abilities, storage, clock }))
         };
         ids.iter().copied().map(create).collect()
     }
@@ -130,7 +148,9 @@ impl System for ExternalSystem {
 
     fn rules_out(&self, action: ActionName, has_namespaces: bool) -> Option<String> {
         match action {
-            ActionName::Kill | ActionName::Pause | ActionName::DropAnswers => None,
+            ActionName::Kill | ActionName::Pause | ActionName::DropAnswers | ActionName::Corrupt => None,
+            ActionName::CutPower | ActionName::FillDisk => disk::missing(),
+            ActionName::Skew => clock::library().is_none().then(|| clock::MISSING.to_owned()),
             ActionName::Cut | ActionName::Lose => (!has_namespaces).then(|| NO_NAMESPACES.to_owned()),
             _ => Some(NOT_DONE.to_owned()),
         }
@@ -146,10 +166,15 @@ impl System for ExternalSystem {
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
         self.unpack()?;
-        let cluster =
-            ExternalCluster { system: self.clone(), nodes: self.create_nodes(nodes)?, spawner: ChildSpawner::new()? };
+        let cluster = ExternalCluster {
+            system: self.clone(),
+            nodes: self.create_nodes(nodes)?,
+            spawner: ChildSpawner::new()?,
+            has_had_disk_fault: AtomicBool::new(false),
+            ignores_clock: OnceLock::new(),
+        };
         tokio::select! {
-            started = cluster.start() => started?,
+            started = cluster.start() => started.map_err(|why| cluster.add_advice(why))?,
             why = cluster.breakdown() => return Err(why),
         }
         Ok(Box::new(cluster))
@@ -160,6 +185,12 @@ struct ExternalCluster {
     system: ExternalSystem,
     nodes: BTreeMap<NodeId, ExternalNode>,
     spawner: ChildSpawner,
+    /// Until the first disk fault, a server that exits is taken for a mistake in the file, and the
+    /// run has no verdict. Afterwards the exit is a result. That holds for all servers and for the
+    /// rest of the run, because damage can be replicated, or be noticed late.
+    has_had_disk_fault: AtomicBool,
+    /// The first server on which clock skew would have no effect.
+    ignores_clock: OnceLock<NodeId>,
 }
 
 impl ExternalCluster {
@@ -174,7 +205,17 @@ impl ExternalCluster {
         try_join_all(self.nodes.values().map(|node| self.start_node(node, false))).await?;
         let (first, file) = (&self.nodes[&1], &self.system.file);
         first.echo_time().await?;
-        first.try_all_calls(file.abilities().leader && !file.has_one_server()).await
+        first.try_all_calls(file.abilities().leader && !file.has_one_server()).await?;
+
+        // The commands may have set the servers up without a sync. That is not what is tested.
+        self.servers().try_for_each(|node| node.storage.with_disk(NodeDisk::sync))?;
+        for node in self.servers() {
+            if node.ignores_clock().await? {
+                self.ignores_clock.get_or_init(|| node.id);
+                break;
+            }
+        }
+        Ok(())
     }
 
     async fn start_node(&self, node: &ExternalNode, restarted: bool) -> anyhow::Result<()> {
@@ -184,15 +225,59 @@ impl ExternalCluster {
                 network.enter(node.id, command);
             }
         })?;
-        node.wait_until_ready(&self.nodes(), restarted).await
+        match self.has_had_disk_fault.load(Ordering::SeqCst) {
+            true => node.wait_for_recovery(&self.nodes()).await,
+            false => node.wait_until_ready(&self.nodes(), restarted).await,
+        }
     }
 
     fn running(&self) -> Vec<&ExternalNode> {
         self.nodes.values().filter(|node| self.runs(node.id)).collect()
     }
 
-    fn programs(&self) -> Vec<&Program> {
-        self.nodes.values().flat_map(ExternalNode::programs).collect()
+    fn servers(&self) -> impl Iterator<Item = &ExternalNode> {
+        self.nodes.values().filter(|node| node.server.is_some())
+    }
+
+    /// Returns an error if a program has broken the protocol, or has exited without a reason.
+    fn check_programs(&self) -> anyhow::Result<()> {
+        for node in self.nodes.values() {
+            if let Some(Err(why)) = node.server.as_ref().map(Program::check)
+                && !self.has_had_disk_fault.load(Ordering::SeqCst)
+            {
+                return Err(self.add_advice(why));
+            }
+            node.adapter.check()?;
+        }
+        Ok(())
+    }
+
+    /// Adds a possible cause to the failure of a server.
+    fn add_advice(&self, why: anyhow::Error) -> anyhow::Error {
+        if self.system.environment.clock_library.is_some() { anyhow!("{why:#}\n{FAKETIME_ADVICE}") } else { why }
+    }
+
+    /// Notes that a disk fault begins, and returns the storage that the fault hits.
+    fn begin_disk_fault(&self, node: NodeId) -> &NodeStorage {
+        self.has_had_disk_fault.store(true, Ordering::SeqCst);
+        &self.nodes[&node].storage
+    }
+
+    /// Returns why the servers would not notice a fault, so that the run must not claim it.
+    fn why_ineffective(&self, action: ActionName) -> Option<String> {
+        match action {
+            ActionName::Skew => {
+                let node = self.ignores_clock.get()?;
+                Some(format!(
+                    "server {node} does not read the time through libfaketime; Go and static programs never do"
+                ))
+            }
+            ActionName::CutPower | ActionName::FillDisk | ActionName::Corrupt => {
+                let node = self.servers().find(|node| disk::has_no_data(&node.storage.data_dir))?;
+                Some(format!("server {} has stored nothing in {{data}}", node.id))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -207,7 +292,12 @@ impl Running for ExternalCluster {
     }
 
     async fn breakdown(&self) -> anyhow::Error {
-        first_breakdown(self.programs()).await
+        loop {
+            if let Err(why) = self.check_programs() {
+                return why;
+            }
+            sleep(POLL_PERIOD).await;
+        }
     }
 
     /// Returns the first text that an adapter gives for each fact, or the sum of their numbers.
@@ -222,14 +312,18 @@ impl Running for ExternalCluster {
                 }
             }
         }
-        self.programs().into_iter().try_for_each(Program::check)?;
+        self.check_programs()?;
         let mut facts = Vec::from_iter(self.system.file.about.clone().map(|about| (ABOUT.to_owned(), about)));
-        let servers = self.nodes.values().filter(|node| node.server.is_some()).count();
+        let servers = self.servers().count();
         facts.extend((servers < self.nodes.len()).then(|| (SERVERS.to_owned(), servers.to_string())));
         let least = echoes.iter().min().map(|time| format!("at least {:.2} ms", time.as_secs_f64() * 1e3));
         facts.extend(least.map(|time| (ADAPTER_TIME.to_owned(), time)));
         let text = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         facts.extend(merged.into_iter().map(|(what, value)| (what, text(value))));
+        for node in self.servers() {
+            let warning = node.exit_message().map(|message| format!("server {} is down, because {message}", node.id));
+            facts.extend(warning.map(|warning| (WARNING.to_owned(), warning)));
+        }
         Ok(facts)
     }
 
@@ -245,7 +339,14 @@ impl Running for ExternalCluster {
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
-        self.system.rules_out(action, self.network().is_ok())
+        self.system
+            .rules_out(action, self.network().is_ok())
+            .or_else(|| self.system.environment.lacks(action))
+            .or_else(|| self.why_ineffective(action))
+    }
+
+    fn server_of(&self, node: NodeId) -> NodeId {
+        self.system.server_of(node)
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
@@ -269,11 +370,49 @@ impl Running for ExternalCluster {
     }
 
     async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
-        self.nodes[&node].programs().try_for_each(|program| program.process().pause())
+        self.nodes[&node].live_programs().try_for_each(|program| program.process().pause())
     }
 
     async fn resume(&self, node: NodeId) -> anyhow::Result<()> {
-        self.nodes[&node].programs().try_for_each(|program| program.process().resume())
+        self.nodes[&node].live_programs().try_for_each(|program| program.process().resume())
+    }
+
+    async fn skew(&self, node: NodeId, offset_ms: i64) -> anyhow::Result<()> {
+        let node = &self.nodes[&node];
+        let (server, clock) = node.server.as_ref().zip(node.clock.as_ref()).context("it has no clock of its own")?;
+        clock.skew(server.process().id()?, offset_ms)
+    }
+
+    async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
+        self.begin_disk_fault(node).with_disk(NodeDisk::cut_power)
+    }
+
+    async fn fill_disk(&self, node: NodeId) -> anyhow::Result<()> {
+        self.begin_disk_fault(node).with_disk(NodeDisk::fill)
+    }
+
+    async fn empty_disk(&self, node: NodeId) -> anyhow::Result<String> {
+        let exit_message = self.nodes[&node].exit_message();
+        self.kill(node).await?;
+        self.nodes[&node].storage.with_disk(|disk| Ok(disk.empty()?))?;
+        Ok(exit_message.unwrap_or_else(|| "it kept running, and may not have needed more space".to_owned()))
+    }
+
+    async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
+        let damage = self.begin_disk_fault(node).damage(seed)?;
+        let Err(error) = self.restart(node).await else {
+            return Ok(CorruptionOutcome::Runs(format!("{damage}; it serves nevertheless")));
+        };
+        let StartFailure(message) = error.downcast()?;
+        Ok(CorruptionOutcome::Refused(format!("{damage}; {message}")))
+    }
+
+    /// Restores the damaged file. The referee cannot replace a member of another system, and a
+    /// member that came back with an empty disk would have forgotten its votes.
+    async fn repair(&self, node: NodeId) -> anyhow::Result<()> {
+        self.kill(node).await?;
+        self.nodes[&node].storage.undo_damage()?;
+        self.restart(node).await
     }
 
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +14,13 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::adapter::{AdapterClient, TRIAL};
+use super::storage::NodeStorage;
 use crate::run::history::Operation;
-use crate::run::system::Abilities;
+use crate::run::system::{Abilities, StartFailure};
+use crate::systems::clock::NodeClock;
 use crate::systems::messages::{Envelope, PendingRequests, RequestError, SETUP_TIMEOUT};
 use crate::systems::process::ChildSpawner;
-use crate::systems::program::Program;
+use crate::systems::program::{Program, shorten};
 
 /// The longest start of a cluster. A JVM takes its time on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,6 +28,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 /// The longest answer to a call that is not a part of the workload.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time in which a server has to read its wall clock, so that clock skew counts as a fault.
+const CLOCK_READ_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 const ECHOES: usize = 21;
 
@@ -41,7 +44,9 @@ pub struct ExternalNode {
     pub server: Option<Program>,
     pub requests: Arc<PendingRequests>,
     pub abilities: Abilities,
-    pub data_dir: PathBuf,
+    pub storage: NodeStorage,
+    /// The wall clock of the server. The adapter always has the right time.
+    pub clock: Option<NodeClock>,
 }
 
 impl ExternalNode {
@@ -58,7 +63,11 @@ impl ExternalNode {
 
     /// Starts server and adapter. `prepare` gives each its directory and its namespace.
     pub fn start(&self, spawner: &ChildSpawner, prepare: impl Fn(&mut Command)) -> anyhow::Result<()> {
-        self.server.iter().try_for_each(|server| server.start(spawner, &prepare, None))?;
+        let prepare_server = |command: &mut Command| {
+            prepare(command);
+            self.clock.iter().for_each(|clock| clock.attach(command));
+        };
+        self.server.iter().try_for_each(|server| server.start(spawner, prepare_server, None))?;
         let requests = self.requests.clone();
         let answer = move |line| Envelope::parse(&line).map_or((), |message| requests.answer(&message, line));
         self.adapter.start(spawner, &prepare, Some(Box::new(answer)))
@@ -70,6 +79,58 @@ impl ExternalNode {
         client.client.init(nodes.iter().copied().map(adapter_name).collect()).await?;
         let ready = |deadline| client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok);
         self.insist("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready).await.map(|IgnoredAny| ())
+    }
+
+    /// Waits until a restarted node serves. The error is a [`StartFailure`] if its server exits
+    /// instead, or does not become ready.
+    pub async fn wait_for_recovery(&self, nodes: &[NodeId]) -> anyhow::Result<()> {
+        let exit = async {
+            loop {
+                match self.exit_message() {
+                    Some(message) => return message,
+                    None => sleep(POLL_PERIOD).await,
+                }
+            }
+        };
+        let failure = tokio::select! {
+            message = exit => message,
+            ready = self.wait_until_ready(nodes, true) => {
+                if ready.is_ok() {
+                    return Ok(());
+                }
+                // The server is not to blame for an adapter that is silent.
+                self.echo_time().await?;
+                format!("it was not ready within {} s", RESTART_TIMEOUT.as_secs())
+            }
+        };
+        Err(StartFailure(failure).into())
+    }
+
+    /// Returns the status and the last log line of the server, if it has exited by itself.
+    pub fn exit_message(&self) -> Option<String> {
+        let process = self.server.as_ref()?.process();
+        let status = process.exit_status().ok()??;
+        Some(format!("it exited ({status}): {}", shorten(&process.last_log_line())))
+    }
+
+    /// Returns the programs that a signal can still reach.
+    pub fn live_programs(&self) -> impl Iterator<Item = &Program> {
+        self.programs().filter(|program| matches!(program.process().exit_status(), Ok(None)))
+    }
+
+    /// Returns whether the server has a clock that it does not read, even when it gets requests.
+    /// The node must be ready, because every process reads the clock once when it starts.
+    pub async fn ignores_clock(&self) -> anyhow::Result<bool> {
+        let Some(clock) = &self.clock else { return Ok(false) };
+        let was_read = clock.watch_reads()?;
+        let client = self.client();
+        let deadline = Instant::now() + CLOCK_READ_TIMEOUT;
+        while !was_read() && Instant::now() < deadline {
+            let request = json!({"type": "ready", "restarted": false});
+            let _ = client.request(request, deadline, |IgnoredAny| Ok(())).await;
+            sleep(POLL_PERIOD).await;
+        }
+        Ok(!was_read())
     }
 
     /// Repeats a request until it succeeds. The error has the last failure, and both logs.
@@ -170,6 +231,5 @@ impl Drop for ExternalNode {
         let _ = self.adapter.kill();
         // The server has to end before its data is removed.
         self.server = None;
-        let _ = std::fs::remove_dir_all(&self.data_dir);
     }
 }

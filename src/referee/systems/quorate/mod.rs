@@ -29,7 +29,7 @@ use self::client::{Guarantees, RegistryClient};
 use self::node::Node;
 use super::environment::create_dir;
 use super::process::stop_all;
-use super::{TestEnvironment, clock, disk, lock, network};
+use super::{TestEnvironment, disk, lock, network};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
@@ -273,12 +273,7 @@ impl Running for Cluster {
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
-        match action {
-            ActionName::Skew if self.environment.clock_library.is_none() => Some(clock::MISSING.to_owned()),
-            ActionName::FillDisk | ActionName::CutPower if !self.environment.has_disks => disk::missing(),
-            _ if self.environment.network.is_some() => network::cannot(action),
-            _ => None,
-        }
+        self.environment.lacks(action).or_else(|| self.environment.network.as_ref().and(network::cannot(action)))
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
@@ -406,7 +401,7 @@ impl Running for Cluster {
 
     async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
         let node = self.node(node)?;
-        let damage = disk::damage_file(&node.data_dir(), seed)?;
+        let damage = disk::damage_file(&node.data_dir(), seed)?.description;
         node.start(&self.environment)?;
         // The caller has a timeout for this.
         loop {

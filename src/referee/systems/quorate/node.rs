@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use quorate_api::NodeId;
 use quorate_client::Caller;
 
@@ -14,9 +14,6 @@ use crate::systems::disk::NodeDisk;
 use crate::systems::power::SyncBlocker;
 use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
 use crate::systems::{TestEnvironment, lock};
-
-/// The precision of a measured clock: the program that shows the time takes a moment to start.
-const CLOCK_ERROR_MS: u64 = 2_000;
 
 /// A node. Its addresses, disk and clock stay when another member takes the place of the first.
 pub(super) struct Node {
@@ -51,9 +48,7 @@ impl Node {
             true => SyncBlocker::new().map(|(blocker, spawner)| (Some(blocker), spawner))?,
             false => (None, ChildSpawner::new()?),
         };
-        let clock_file = dir.with_extension("clock");
-        let clock = environment.clock_library.as_ref();
-        let clock = clock.map(|library| NodeClock::new(library, clock_file)).transpose()?;
+        let clock = environment.create_clock(number)?;
         let count = seeds.split(',').count().to_string();
         let args =
             ["serve", "--exit-with-stdin", "--found-after-ms", "0", "--seeds", seeds, "--bootstrap-expect", &count]
@@ -97,12 +92,7 @@ impl Node {
 
     /// Sets the node's wall clock off from the machine's, and checks that the node follows it.
     pub fn set_clock(&self, offset_ms: i64) -> anyhow::Result<()> {
-        let clock = self.clock.as_ref().context(clock::MISSING)?;
-        clock.set_offset(offset_ms)?;
-        ensure!(clock.is_used_by(self.process.id()?), "it does not go by its clock");
-        let measured = clock.measure_offset_ms()?;
-        ensure!(measured.abs_diff(offset_ms) < CLOCK_ERROR_MS, "its clock is off by {measured} ms, not {offset_ms}");
-        Ok(())
+        self.clock.as_ref().context(clock::MISSING)?.skew(self.process.id()?, offset_ms)
     }
 
     pub fn start(&self, environment: &TestEnvironment) -> anyhow::Result<()> {
