@@ -1,13 +1,33 @@
-//! Acknowledged grants of names and groups, and what may have ended them.
+//! The grants of names and groups, and the requests that may have ended them.
+//!
+//! This is the only place that reads either from the history, and [`GrantEnd::may_end`] is the only
+//! rule that connects them. [`knowledge`](super::knowledge) adds when each server can have known.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
 use super::faults::Span;
 use super::ops::ClientOp;
-use crate::run::history::{EndResult, Operation, RegisterResult};
+use crate::run::history::{ANSWER_DROPPED, EndResult, Operation, RegisterResult};
 use crate::run::leases::LeaseHistories;
+
+/// A request that created a grant, or may have.
+#[derive(Clone, Debug)]
+pub struct GrantRequest<'a> {
+    /// Name or group.
+    pub key: &'a str,
+    pub owner: &'a str,
+    /// None if the request has no response, or the system has no fencing tokens.
+    pub token: Option<&'a str>,
+    pub lease: Option<&'a str>,
+    /// Index of the request in the timeline's `ops`.
+    pub call: usize,
+    pub home: NodeId,
+    /// Time in which the grant was created, if it was.
+    pub span: Span,
+    pub is_acked: bool,
+}
 
 /// Grant that a client knows of. In a group, the grant is a membership, and the owner a member.
 #[derive(Clone, Debug)]
@@ -28,52 +48,74 @@ pub struct AckedGrant<'a> {
     pub lease_ends: Option<u64>,
 }
 
-/// Call that ended a grant, or may have.
+/// A request that ended a grant, or may have.
 #[derive(Clone, Debug)]
 pub struct GrantEnd<'a> {
     pub key: &'a str,
-    /// For a group: the member.
-    pub owner: Option<&'a str>,
-    /// None: the call ended any grant of the key.
-    pub token: Option<&'a str>,
-    /// Whether the call ended all grants of the owner that its node knew, whichever token it had.
-    pub all_of_owner: bool,
+    /// None for a name.
+    pub member: Option<&'a str>,
+    pub target: EndTarget<'a>,
     /// Whether the result says that the token's grant had ended before. The call ended nothing
     /// then, and no later grant either.
     pub came_late: bool,
-    pub node: Option<NodeId>,
-    pub op: usize,
-    pub invoked: u64,
-    /// None: the call was never answered, and can have taken effect at any later time.
+    pub node: NodeId,
+    pub call: usize,
+    /// Time in which the request took effect, if it did.
+    pub span: Span,
     pub acked: Option<u64>,
+    /// Without consensus, grants of one owner coexist, and any of their fencing tokens ends all
+    /// that the server knows (protocol A7).
+    ends_siblings: bool,
+    /// The owner that a response has shown with the target's fencing token.
+    token_owner: Option<&'a str>,
 }
 
-impl GrantEnd<'_> {
-    fn may_end(&self, grant: &AckedGrant) -> bool {
-        // A call that was answered before the grant was requested cannot have ended it.
-        self.owner.is_none_or(|owner| owner == grant.owner)
-            && ((self.all_of_owner && !self.came_late) || self.token.is_none_or(|token| token == grant.token))
-            && self.acked.is_none_or(|acked| acked >= grant.invoked)
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndTarget<'a> {
+    /// Whomever the node shows.
+    Holder,
+    Token(&'a str),
+    Lease(&'a str),
+}
+
+impl<'a> GrantEnd<'a> {
+    pub fn new(ops: &[ClientOp], call: usize, key: &'a str, member: Option<&'a str>, target: EndTarget<'a>) -> Self {
+        let op = &ops[call];
+        let node = op.node.unwrap_or_default();
+        let span = effect_span(op);
+        let acked = op.acked();
+        Self { key, member, target, came_late: false, node, call, span, acked, ends_siblings: false, token_owner: None }
     }
-}
 
-/// Register or join that was never answered, and may have created a grant that no client knows of.
-#[derive(Clone, Debug)]
-pub struct UnansweredGrant<'a> {
-    pub key: &'a str,
-    pub owner: &'a str,
-    pub op: usize,
-    pub invoked: u64,
-    /// Earliest time at which such a grant may have ended with its lease, within the run.
-    pub lease_ends: Option<u64>,
+    pub fn token(&self) -> Option<&'a str> {
+        match self.target {
+            EndTarget::Token(token) => Some(token),
+            EndTarget::Holder | EndTarget::Lease(_) => None,
+        }
+    }
+
+    /// Returns whether the request may have ended a grant of its key. `token` is none if it is
+    /// unknown. The grant existed from `requested` at the earliest, and this request's server can
+    /// have known of it from `known`.
+    pub fn may_end(&self, owner: &str, token: Option<&str>, requested: u64, known: u64) -> bool {
+        let may_know = known <= self.span.to;
+        match self.target {
+            _ if self.member.is_some_and(|member| member != owner) => false,
+            EndTarget::Holder => may_know,
+            EndTarget::Token(named) if token.is_none_or(|token| token == named) => requested <= self.span.to,
+            EndTarget::Token(_) => self.ends_siblings && may_know && self.token_owner.is_none_or(|it| it == owner),
+            // The lease's own history has its revocations.
+            EndTarget::Lease(_) => false,
+        }
+    }
 }
 
 /// All grants of a run, by name or group.
 #[derive(Clone, Debug, Default)]
 pub struct GrantIndex<'a> {
+    requests: BTreeMap<&'a str, Vec<GrantRequest<'a>>>,
     granted: BTreeMap<&'a str, Vec<AckedGrant<'a>>>,
     endings: BTreeMap<&'a str, Vec<GrantEnd<'a>>>,
-    unanswered: BTreeMap<&'a str, Vec<UnansweredGrant<'a>>>,
 }
 
 impl<'a> GrantIndex<'a> {
@@ -86,8 +128,17 @@ impl<'a> GrantIndex<'a> {
         self.granted.values().flatten()
     }
 
-    pub fn all_unanswered(&self) -> impl Iterator<Item = &UnansweredGrant<'a>> {
-        self.unanswered.values().flatten()
+    /// Returns the requests by key, and then by invocation.
+    pub fn all_requests(&self) -> impl Iterator<Item = &GrantRequest<'a>> {
+        self.requests.values().flatten()
+    }
+
+    pub fn all_unanswered(&self) -> impl Iterator<Item = &GrantRequest<'a>> {
+        self.all_requests().filter(|request| !request.is_acked)
+    }
+
+    pub fn all_endings(&self) -> impl Iterator<Item = &GrantEnd<'a>> {
+        self.endings.values().flatten()
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &'a str> {
@@ -98,8 +149,9 @@ impl<'a> GrantIndex<'a> {
         self.endings.get(key).map_or(&[], Vec::as_slice)
     }
 
-    pub fn unanswered(&self, key: &str) -> &[UnansweredGrant<'a>] {
-        self.unanswered.get(key).map_or(&[], Vec::as_slice)
+    /// Returns the requests that may have created a grant that no client knows of.
+    pub fn unanswered<'s>(&'s self, key: &str) -> impl Iterator<Item = &'s GrantRequest<'a>> + use<'s, 'a> {
+        self.requests.get(key).into_iter().flatten().filter(|request| !request.is_acked)
     }
 
     /// Returns the earliest time at which a client or the lease may have ended the grant. None:
@@ -110,17 +162,19 @@ impl<'a> GrantIndex<'a> {
 
     /// Returns the earliest time at which a client may have ended the grant by a call.
     pub fn given_up_at(&self, grant: &AckedGrant) -> Option<u64> {
-        self.endings_of(grant).map(|end| end.invoked.max(grant.invoked)).min()
+        self.endings_of(grant).map(|end| end.span.from.max(grant.invoked)).min()
     }
 
     /// Returns the calls that ended the grant, or may have.
     pub fn endings_of<'s>(&'s self, grant: &'s AckedGrant<'a>) -> impl Iterator<Item = &'s GrantEnd<'a>> {
-        self.endings(grant.key).iter().filter(move |end| end.may_end(grant))
+        self.endings(grant.key)
+            .iter()
+            .filter(move |end| end.may_end(grant.owner, Some(grant.token), grant.invoked, grant.invoked))
     }
 
     /// Returns the acknowledged calls that ended exactly this grant, by its token.
     pub fn ended_by<'s>(&'s self, grant: &'s AckedGrant<'a>) -> impl Iterator<Item = &'s GrantEnd<'a>> {
-        self.endings_of(grant).filter(|end| end.acked.is_some() && end.token == Some(grant.token))
+        self.endings_of(grant).filter(|end| end.acked.is_some() && end.token() == Some(grant.token))
     }
 
     /// Returns the time in which the owner certainly held the grant, as far as the clients know. It
@@ -129,80 +183,73 @@ impl<'a> GrantIndex<'a> {
         Span { from: grant.acked, to: self.may_end_at(grant).unwrap_or(run_end).min(run_end) }
     }
 
-    /// Adds the result of a register or join. `granted` is the token, and whether the grant is new.
-    fn request(
-        &mut self,
-        ops: &[ClientOp<'a>],
-        at: usize,
-        key: &'a str,
-        owner: &'a str,
-        granted: Option<(&'a str, bool)>,
-        has_result: bool,
-    ) {
-        let ClientOp { node, invoked, .. } = ops[at];
-        let (lease, lease_ends) = (lease_of(ops, at), None);
-        match (granted, ops[at].acked()) {
-            (Some((token, fresh)), Some(acked)) => {
-                let grant = AckedGrant { key, owner, token, node, op: at, invoked, acked, fresh, lease, lease_ends };
-                let of = self.granted.entry(key).or_default();
-                // Without tokens, each answer may be about another grant.
-                match of.iter_mut().find(|known| !token.is_empty() && known.token == token && known.owner == owner) {
-                    Some(known) if known.acked <= acked => {}
-                    Some(known) => *known = grant,
-                    None => of.push(grant),
-                }
-            }
-            (None, Some(_)) if has_result => {}
-            _ => {
-                let request = UnansweredGrant { key, owner, op: at, invoked, lease_ends };
-                self.unanswered.entry(key).or_default().push(request);
-            }
+    /// Adds a request that has created a grant with this token, or that has no response.
+    fn add_request(&mut self, op: &ClientOp<'a>, call: usize, owner: &'a str, token: Option<&'a str>) {
+        let key = op.key().as_str();
+        self.requests.entry(key).or_default().push(GrantRequest {
+            key,
+            owner,
+            token: token.filter(|token| !token.is_empty()),
+            lease: op.operation.lease(),
+            call,
+            home: op.node.unwrap_or_default(),
+            span: effect_span(op),
+            is_acked: token.is_some(),
+        });
+    }
+
+    /// Adds the response that the owner holds a grant, which is `fresh` if this request created it.
+    fn add_acked(&mut self, op: &ClientOp<'a>, call: usize, owner: &'a str, token: &'a str, fresh: bool) {
+        let Some(acked) = op.acked() else { return self.add_request(op, call, owner, None) };
+        if fresh {
+            self.add_request(op, call, owner, Some(token));
+        }
+
+        let ClientOp { node, invoked, .. } = *op;
+        let key = op.key().as_str();
+        let lease = op.operation.lease();
+        let grant = AckedGrant { key, owner, token, node, op: call, invoked, acked, fresh, lease, lease_ends: None };
+        let of_key = self.granted.entry(key).or_default();
+        // Without tokens, each answer may be about another grant.
+        match of_key.iter_mut().find(|known| !token.is_empty() && known.token == token && known.owner == owner) {
+            Some(known) if known.acked <= acked => {}
+            Some(known) => *known = grant,
+            None => of_key.push(grant),
         }
     }
 
-    fn end(&mut self, mut ending: GrantEnd<'a>, result: Option<&EndResult>) {
-        ending.came_late = ending.token.is_some() && result == Some(&EndResult::Before);
+    fn add_end(&mut self, mut end: GrantEnd<'a>, result: Option<&EndResult>, one_order: bool) {
+        end.came_late = end.token().is_some() && result == Some(&EndResult::Before);
+        end.ends_siblings = !one_order && !end.came_late;
         match result {
             // There was no grant to end.
             Some(EndResult::Absent | EndResult::Never) => {}
-            Some(EndResult::Now | EndResult::Before) | None => {
-                self.endings.entry(ending.key).or_default().push(ending);
-            }
+            Some(EndResult::Now | EndResult::Before) | None => self.endings.entry(end.key).or_default().push(end),
         }
     }
 
     /// Adds the ends of leases to the grants that belong to them.
-    fn end_with_leases(&mut self, ops: &[ClientOp<'a>], leases: &LeaseHistories, run_end: u64) {
-        let ends = |lease: Option<&str>| {
-            let lease = lease.and_then(|lease| leases.get(lease))?;
-            Some(lease.may_end()).filter(|end| *end < run_end)
-        };
-        for unanswered in self.unanswered.values_mut().flatten() {
-            unanswered.lease_ends = ends(lease_of(ops, unanswered.op));
-        }
-        let mut ended = Vec::new();
+    fn end_with_leases(&mut self, ops: &[ClientOp<'a>], of_names: bool, leases: &LeaseHistories, run_end: u64) {
         for grant in self.granted.values_mut().flatten() {
-            grant.lease_ends = ends(grant.lease);
             let Some(lease) = grant.lease.and_then(|lease| leases.get(lease)) else { continue };
+            grant.lease_ends = Some(lease.may_end()).filter(|end| *end < run_end);
+
             let revoked = lease.revoked.and_then(|revoked| Some((revoked.at, revoked.invoked, revoked.acked?.1)));
             let reported = lease
                 .reported_ended
                 .map(|reported| (reported.invoked_at, lease.may_end().min(reported.time), reported.time));
-            ended.extend(revoked.into_iter().chain(reported).filter_map(|(at, invoked, acked)| {
-                let op = ops.binary_search_by_key(&(at as u64), |op| op.index).ok()?;
-                let (owner, token) = (Some(grant.owner), Some(grant.token));
-                let (key, node, acked) = (grant.key, ops[op].node, Some(acked));
-                Some(GrantEnd { key, owner, token, all_of_owner: false, came_late: false, node, op, invoked, acked })
-            }));
-        }
-        for ending in ended {
-            self.endings.entry(ending.key).or_default().push(ending);
+            for (event, from, to) in revoked.into_iter().chain(reported) {
+                let Ok(call) = ops.binary_search_by_key(&(event as u64), |op| op.index) else { continue };
+                let member = (!of_names).then_some(grant.owner);
+                let end = GrantEnd::new(ops, call, grant.key, member, EndTarget::Token(grant.token));
+                let end = GrantEnd { span: Span { from, to }, acked: Some(to), ..end };
+                self.endings.entry(grant.key).or_default().push(end);
+            }
         }
     }
 }
 
-/// Collects the grants of names, or else the memberships of groups. Without consensus, grants of
-/// one owner coexist, and any of their tokens ends all of them (protocol A7).
+/// Collects the grants of names, or else the memberships of groups.
 pub fn collect<'a>(
     ops: &[ClientOp<'a>],
     of_names: bool,
@@ -210,60 +257,62 @@ pub fn collect<'a>(
     leases: &LeaseHistories,
     run_end: u64,
 ) -> GrantIndex<'a> {
+    let owners: HashMap<_, _> = ops.iter().filter_map(|op| shown_owner(op.operation)).collect();
+    let target = |token: &'a Option<String>| token.as_deref().map_or(EndTarget::Holder, EndTarget::Token);
     let mut grants = GrantIndex::default();
-    for (at, op) in ops.iter().enumerate().filter(|(_, op)| op.possible()) {
+    for (call, op) in ops.iter().enumerate().filter(|(_, op)| op.possible()) {
         match op.operation {
-            Operation::Register { name, owner, result, .. } if of_names => {
-                let granted = match result {
-                    Some(RegisterResult::Granted { token }) => Some((token.as_str(), true)),
-                    Some(RegisterResult::Held { token }) => Some((token.as_str(), false)),
-                    _ => None,
-                };
-                grants.request(ops, at, name, owner, granted, result.is_some());
+            Operation::Register { owner, result, .. } if of_names => match result {
+                None => grants.add_request(op, call, owner, None),
+                Some(RegisterResult::Granted { token }) => grants.add_acked(op, call, owner, token, true),
+                Some(RegisterResult::Held { token }) => grants.add_acked(op, call, owner, token, false),
+                Some(RegisterResult::Taken { .. } | RegisterResult::Stale | RegisterResult::NoLease) => {}
+            },
+            Operation::Renew { owner, result: Some(RegisterResult::Granted { token }), .. } if of_names => {
+                grants.add_request(op, call, owner, Some(token));
             }
-            Operation::Join { group, member, result, .. } if !of_names => {
-                let joined = result.as_ref().filter(|joined| !joined.no_lease);
-                let granted = joined.map(|joined| (joined.token.as_str(), joined.new));
-                grants.request(ops, at, group, member, granted, result.is_some());
-            }
+            Operation::Join { member, result, .. } if !of_names => match result {
+                None => grants.add_request(op, call, member, None),
+                Some(joined) if joined.no_lease => {}
+                Some(joined) => grants.add_acked(op, call, member, &joined.token, joined.new),
+            },
             Operation::Unregister { name, token, result } if of_names => {
-                grants.end(ending(op, at, name, None, token.as_deref()), result.as_ref());
+                let mut end = GrantEnd::new(ops, call, name, None, target(token));
+                end.token_owner = end.token().and_then(|token| owners.get(&(name.as_str(), token)).copied());
+                grants.add_end(end, result.as_ref(), one_order);
             }
             Operation::Leave { group, member, token, result } if !of_names => {
-                let ending = ending(op, at, group, Some(member), token.as_deref());
-                grants.end(GrantEnd { all_of_owner: !one_order, ..ending }, result.as_ref());
+                let end = GrantEnd::new(ops, call, group, Some(member), target(token));
+                grants.add_end(end, result.as_ref(), one_order);
             }
             _ => {}
         }
     }
-    if of_names && !one_order {
-        for (key, endings) in &mut grants.endings {
-            let granted = grants.granted.get(key).map_or(&[][..], Vec::as_slice);
-            for end in endings.iter_mut().filter(|end| end.token.is_some()) {
-                end.owner = granted.iter().find(|grant| Some(grant.token) == end.token).map(|grant| grant.owner);
-                end.all_of_owner = end.owner.is_some();
-            }
-        }
-    }
-    grants.end_with_leases(ops, leases, run_end);
+    grants.end_with_leases(ops, of_names, leases, run_end);
     grants.granted.values_mut().for_each(|of| of.sort_by_key(|grant| grant.acked));
     grants
 }
 
-pub fn lease_of<'a>(ops: &[ClientOp<'a>], op: usize) -> Option<&'a str> {
-    match ops[op].operation {
-        Operation::Register { lease, .. } | Operation::Join { lease, .. } => lease.as_deref(),
+/// Returns the name and the fencing token that a response shows, and their owner.
+fn shown_owner(operation: &Operation) -> Option<((&str, &str), &str)> {
+    match operation {
+        Operation::Register { name, owner, result, .. } | Operation::Renew { name, owner, result, .. } => {
+            match result.as_ref()? {
+                RegisterResult::Granted { token } | RegisterResult::Held { token } => Some(((name, token), owner)),
+                RegisterResult::Taken { owner, token } => Some(((name, token), owner)),
+                RegisterResult::Stale | RegisterResult::NoLease => None,
+            }
+        }
+        Operation::Whereis { name, result: Some(found) } => {
+            Some(((name, found.token.as_deref()?), found.owner.as_deref()?))
+        }
         _ => None,
     }
 }
 
-fn ending<'a>(
-    op: &ClientOp<'a>,
-    at: usize,
-    key: &'a str,
-    owner: Option<&'a str>,
-    token: Option<&'a str>,
-) -> GrantEnd<'a> {
-    let (invoked, acked) = (op.invoked, op.acked());
-    GrantEnd { key, owner, token, all_of_owner: false, came_late: false, node: op.node, op: at, invoked, acked }
+/// Returns the time in which a call can have taken effect. Without an answer that is for ever,
+/// unless the referee itself has dropped the answer.
+fn effect_span(op: &ClientOp) -> Span {
+    let is_over = op.acked().is_some() || op.error == Some(ANSWER_DROPPED);
+    if is_over { op.span() } else { Span { from: op.invoked, to: u64::MAX } }
 }

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use quorate_api::NodeId;
 
 use super::faults::Span;
+use super::grants::{EndTarget, GrantEnd, GrantRequest};
 use super::horizons::was_killed;
 use super::propagation::Propagation;
-use super::sightings::{CLUSTER, EndRequest, EndTarget, EntryHistory, GrantRequest, Shown, Sighting, Sightings};
+use super::sightings::{CLUSTER, EntryHistory, Shown, Sighting, Sightings};
 use super::timeline::Timeline;
 use super::words::seconds;
 use crate::run::faults::actions::ActionName;
@@ -185,7 +186,10 @@ impl<'t> Knowledge<'t> {
     /// rival: a call, its lease, or Erlang's lost contact. A call does not excuse its own answer.
     pub fn excused_from(&self, grant: usize, node: NodeId, answering: Option<usize>) -> u64 {
         let made = &self.entry.grants[grant];
-        let ends = self.entry.ends.iter().filter(|end| Some(end.call) != answering && self.may_end(end, made));
+        let ends = self.entry.ends.iter().filter(|end| {
+            let known = self.propagation.earliest(made.home, end.node, made.span.from);
+            Some(end.call) != answering && end.may_end(made.owner, made.token, made.span.from, known)
+        });
         let arrivals = ends.map(|end| self.propagation.earliest(end.node, node, end.span.from));
         arrivals.fold(self.hidden_from(grant, node), u64::min)
     }
@@ -194,19 +198,9 @@ impl<'t> Knowledge<'t> {
         self.hidden[grant].get(&node).copied().unwrap_or(0)
     }
 
-    fn may_end(&self, end: &EndRequest, grant: &GrantRequest) -> bool {
-        let may_know = self.propagation.earliest(grant.home, end.node, grant.span.from) <= end.span.to;
-        match end.target {
-            EndTarget::Holder => may_know,
-            EndTarget::Token(token) if grant.token.is_none_or(|own| own == token) => grant.span.from <= end.span.to,
-            // Any token of an owner ends all its grants that the node knows (protocol A7).
-            EndTarget::Token(token) => {
-                let named = self.entry.grants.iter().find(|other| other.token == Some(token));
-                !self.timeline.one_order() && may_know && named.is_none_or(|named| named.owner == grant.owner)
-            }
-            // The lease's own history has its revocations.
-            EndTarget::Lease(_) => false,
-        }
+    /// Returns the viewpoint that has responded to the request.
+    pub fn viewpoint_of(&self, end: &GrantEnd) -> Option<usize> {
+        self.sightings.viewpoint_of(&self.timeline.ops[end.call])
     }
 
     /// Returns when each viewpoint must know of a call that `node` answered at `at`.
@@ -301,8 +295,8 @@ impl<'t> Knowledge<'t> {
     /// Notes the grants that calls have certainly ended. Returns whether that was news.
     fn learn_from_ends(&mut self) -> bool {
         let (entry, mut is_news) = (self.entry, false);
-        for end in entry.ends.iter().filter(|end| end.is_acked) {
-            let Some(viewpoint) = end.viewpoint else { continue };
+        for end in entry.ends.iter().filter(|end| end.acked.is_some()) {
+            let Some(viewpoint) = self.viewpoint_of(end) else { continue };
             for grant in 0..entry.grants.len() {
                 if self.is_gone(grant, viewpoint, end.span.to) || !self.certainly_ends(end, viewpoint, grant) {
                     continue;
@@ -319,7 +313,7 @@ impl<'t> Knowledge<'t> {
     }
 
     /// Returns whether the grant is gone at the viewpoint once it has answered the call.
-    fn certainly_ends(&self, end: &EndRequest, viewpoint: usize, grant: usize) -> bool {
+    fn certainly_ends(&self, end: &GrantEnd, viewpoint: usize, grant: usize) -> bool {
         let (grants, made) = (&self.entry.grants, &self.entry.grants[grant]);
         let knows = |grant: usize| self.known[grant].get(&viewpoint).is_some_and(|known| known.at < end.span.from);
         match end.target {

@@ -63,8 +63,8 @@ pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
     for (index, of_group) in [(&timeline.names, false), (&timeline.groups, true)] {
         for grant in index.all() {
             let Some(lease) = grant.lease.and_then(|id| leases.get_mut(id)) else { continue };
-            let ends = index.endings_of(grant).filter(|end| timeline.ops[end.op].operation.lease().is_none());
-            let given_up = ends.map(|end| end.invoked).min().unwrap_or(u64::MAX);
+            let ends = index.endings_of(grant).filter(|end| timeline.ops[end.call].operation.lease().is_none());
+            let given_up = ends.map(|end| end.span.from).min().unwrap_or(u64::MAX);
             let is_distinct = !of_group || index.of(grant.key).iter().filter(|g| g.owner == grant.owner).count() == 1;
             lease.grants.push(LeasedGrant { grant, of_group, given_up, is_distinct });
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::faults::{Span, ms};
-use super::grants::{AckedGrant, GrantEnd};
+use super::grants::AckedGrant;
 use super::timeline::{ConflictReport, Observation, Timeline};
 use crate::run::history::Operation;
 
@@ -192,20 +192,13 @@ fn given_up_at(timeline: &Timeline, name: &str, owner: &str, token: &str) -> u64
         Some(grant) => timeline.names.may_end_at(grant).unwrap_or(u64::MAX),
         // No client knows of this grant, so every call that could have ended it may have.
         None => {
-            let asked = timeline
-                .names
-                .unanswered(name)
-                .iter()
-                .filter(|unanswered| unanswered.owner == owner)
-                .map(|s| s.invoked)
-                .min();
-            let may = |end: &&GrantEnd| {
-                end.token.is_none_or(|of| of == token)
-                    && end.acked.is_none_or(|acked| asked.is_none_or(|at| acked >= at))
-            };
-            let given_up = timeline.names.endings(name).iter().filter(may).map(|end| end.invoked);
-            let of_owner = timeline.names.unanswered(name).iter().filter(|unanswered| unanswered.owner == owner);
-            given_up.chain(of_owner.filter_map(|unanswered| unanswered.lease_ends)).min().unwrap_or(u64::MAX)
+            let requests = || timeline.names.unanswered(name).filter(|request| request.owner == owner);
+            let requested = requests().map(|request| request.span.from).min().unwrap_or(0);
+            let ends = timeline.names.endings(name).iter();
+            let given_up = ends.filter(|end| end.may_end(owner, Some(token), requested, requested));
+            let leases = requests().filter_map(|request| timeline.leases.get(request.lease?));
+            let expired = leases.map(|lease| lease.may_end()).filter(|end| *end < timeline.run_end());
+            given_up.map(|end| end.span.from).chain(expired).min().unwrap_or(u64::MAX)
         }
     }
 }

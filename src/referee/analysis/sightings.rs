@@ -11,10 +11,11 @@ use std::rc::Rc;
 use quorate_api::NodeId;
 
 use super::faults::Span;
+use super::grants::{EndTarget, GrantEnd, GrantRequest};
 use super::ops::ClientOp;
 use super::timeline::{Observation, Timeline};
 use super::words::seconds;
-use crate::run::history::{ANSWER_DROPPED, EndResult, Operation, RegisterResult};
+use crate::run::history::{EndResult, Operation, RegisterResult};
 
 /// Place among the viewpoints of the cluster as a whole.
 pub const CLUSTER: usize = 0;
@@ -57,49 +58,15 @@ pub struct Sighting<'a> {
     range: Range<usize>,
 }
 
-/// Register or join that made a grant, or may have.
-#[derive(Clone, Debug)]
-pub struct GrantRequest<'a> {
-    pub call: usize,
-    pub home: NodeId,
-    pub owner: &'a str,
-    /// From the answer, or else from the sightings.
-    pub token: Option<&'a str>,
-    pub lease: Option<&'a str>,
-    /// Time in which the grant was made, if it was.
-    pub span: Span,
-    pub is_acked: bool,
-}
-
-/// Unregister, leave or revoke that ended a grant, or may have.
-#[derive(Clone, Debug)]
-pub struct EndRequest<'a> {
-    pub call: usize,
-    pub node: NodeId,
-    pub viewpoint: Option<usize>,
-    pub target: EndTarget<'a>,
-    /// Time in which the call took effect, if it did.
-    pub span: Span,
-    pub is_acked: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EndTarget<'a> {
-    /// Whomever the node shows.
-    Holder,
-    Token(&'a str),
-    Lease(&'a str),
-}
-
 /// All that is known of a name, or of one member of a group.
 #[derive(Clone, Debug, Default)]
 pub struct EntryHistory<'a> {
     /// Name or group.
     pub key: &'a str,
     pub member: Option<&'a str>,
-    /// By invocation.
+    /// By invocation. A request without a response gets its fencing token from the sightings.
     pub grants: Vec<GrantRequest<'a>>,
-    pub ends: Vec<EndRequest<'a>>,
+    pub ends: Vec<GrantEnd<'a>>,
     pub sightings: Vec<Sighting<'a>>,
 }
 
@@ -116,6 +83,7 @@ pub struct Sightings<'a> {
 impl<'a> Sightings<'a> {
     pub fn of(timeline: &'a Timeline<'a>) -> Self {
         let mut all = Self { viewpoints: viewpoints(timeline), entries: BTreeMap::new(), timeline };
+        all.add_requests();
         (0..timeline.ops.len()).for_each(|call| all.add_call(call));
         let series = all.add_views();
         // Only now are all entries known that a list or a view can lack.
@@ -148,7 +116,8 @@ impl<'a> Sightings<'a> {
         self.entries.entry((key, member)).or_insert_with(|| EntryHistory { key, member, ..EntryHistory::default() })
     }
 
-    fn viewpoint_of(&self, op: &ClientOp) -> Option<usize> {
+    /// Returns the viewpoint that has responded to a request.
+    pub fn viewpoint_of(&self, op: &ClientOp) -> Option<usize> {
         let promises = self.timeline.run.promises;
         let is_ordered = if op.operation.is_read() { promises.linearizable } else { promises.one_order };
         if is_ordered { Some(CLUSTER) } else { self.viewpoint(op.node?, op.span()) }
@@ -170,32 +139,42 @@ impl<'a> Sightings<'a> {
         });
     }
 
+    /// Sorts the timeline's grants and their ends by entry.
+    fn add_requests(&mut self) {
+        let timeline = self.timeline;
+        for (index, of_group) in [(&timeline.names, false), (&timeline.groups, true)] {
+            for grant in index.all_requests() {
+                self.entry((grant.key, of_group.then_some(grant.owner))).grants.push(grant.clone());
+            }
+            // The end of a lease reaches each server in its own way, which `Knowledge` follows.
+            let is_removal = |end: &&GrantEnd| !end.came_late && timeline.ops[end.call].operation.lease().is_none();
+            for end in index.all_endings().filter(is_removal) {
+                self.entry((end.key, end.member)).ends.push(end.clone());
+            }
+        }
+    }
+
     fn add_call(&mut self, call: usize) {
         let op = self.timeline.ops[call];
         match op.operation {
             _ if !op.possible() => {}
-            Operation::Register { name, owner, lease, result } => {
-                self.add_register((name, None), call, owner, lease.as_deref(), result.as_ref());
-            }
             Operation::Renew { name, token, result: Some(RegisterResult::Stale), .. } => {
                 self.see((name, None), call, Shown::Not(token));
             }
-            Operation::Renew { name, owner, lease, result: Some(result), .. } => {
-                self.add_register((name, None), call, owner, lease.as_deref(), Some(result));
-            }
-            Operation::Join { group, member, lease, result } => {
+            Operation::Register { name, owner, result: Some(result), .. }
+            | Operation::Renew { name, owner, result: Some(result), .. } => match result {
+                RegisterResult::Granted { token } => self.add_holder((name, None), call, holder(owner, token), true),
+                RegisterResult::Held { token } => self.see((name, None), call, holder(owner, token)),
+                RegisterResult::Taken { owner, token } => self.see((name, None), call, holder(owner, token)),
+                RegisterResult::Stale | RegisterResult::NoLease => {}
+            },
+            Operation::Join { group, member, result: Some(joined), .. } if !joined.no_lease => {
                 let id = (group.as_str(), Some(member.as_str()));
-                match result {
-                    None => self.add_grant(id, call, member, lease.as_deref(), None),
-                    Some(joined) if joined.no_lease => {}
+                if self.timeline.run.abilities.tokens {
+                    self.add_holder(id, call, holder(member, &joined.token), joined.new);
+                } else if joined.new {
                     // In Erlang's `pg`, “new” only says that the member had not joined here.
-                    Some(joined) if !self.timeline.run.abilities.tokens => {
-                        if joined.new {
-                            self.add_grant(id, call, member, None, Some(&joined.token));
-                            self.see(id, call, holder(member, &joined.token));
-                        }
-                    }
-                    Some(joined) => self.add_holder(id, call, member, lease.as_deref(), &joined.token, joined.new),
+                    self.see(id, call, holder(member, &joined.token));
                 }
             }
             Operation::Unregister { name, token, result } => {
@@ -217,57 +196,14 @@ impl<'a> Sightings<'a> {
         }
     }
 
-    fn add_register(
-        &mut self,
-        id: EntryId<'a>,
-        call: usize,
-        owner: &'a str,
-        lease: Option<&'a str>,
-        result: Option<&'a RegisterResult>,
-    ) {
-        match result {
-            None => self.add_grant(id, call, owner, lease, None),
-            Some(RegisterResult::Granted { token }) => self.add_holder(id, call, owner, lease, token, true),
-            Some(RegisterResult::Held { token }) => self.add_holder(id, call, owner, lease, token, false),
-            Some(RegisterResult::Taken { owner, token }) => self.see(id, call, holder(owner, token)),
-            Some(RegisterResult::Stale | RegisterResult::NoLease) => {}
-        }
-    }
-
     /// Adds the answer that the caller holds the entry.
-    fn add_holder(
-        &mut self,
-        id: EntryId<'a>,
-        call: usize,
-        owner: &'a str,
-        lease: Option<&'a str>,
-        token: &'a str,
-        is_new: bool,
-    ) {
-        if is_new {
-            self.add_grant(id, call, owner, lease, Some(token));
-            // A renewal, and a join under another lease, replace what is there.
-            let operation = self.timeline.ops[call].operation;
-            if matches!(operation, Operation::Register { .. } | Operation::Join { lease: None, .. }) {
-                self.see(id, call, Shown::Nobody);
-            }
+    fn add_holder(&mut self, id: EntryId<'a>, call: usize, holder: Shown<'a>, is_new: bool) {
+        // A renewal, and a join under another lease, replace what is there.
+        let operation = self.timeline.ops[call].operation;
+        if is_new && matches!(operation, Operation::Register { .. } | Operation::Join { lease: None, .. }) {
+            self.see(id, call, Shown::Nobody);
         }
-        self.see(id, call, holder(owner, token));
-    }
-
-    /// Adds a grant. `token` is none if the call has no answer.
-    fn add_grant(
-        &mut self,
-        id: EntryId<'a>,
-        call: usize,
-        owner: &'a str,
-        lease: Option<&'a str>,
-        token: Option<&'a str>,
-    ) {
-        let op = &self.timeline.ops[call];
-        let (home, span, is_acked) = (op.node.unwrap_or_default(), effect_span(op), token.is_some());
-        let token = token.filter(|token| !token.is_empty());
-        self.entry(id).grants.push(GrantRequest { call, home, owner, token, lease, span, is_acked });
+        self.see(id, call, holder);
     }
 
     fn add_end(&mut self, id: EntryId<'a>, call: usize, token: Option<&'a str>, result: Option<&EndResult>) {
@@ -278,16 +214,6 @@ impl<'a> Sightings<'a> {
             (Some(EndResult::Never), Some(token)) => self.see(id, call, Shown::Not(token)),
             (Some(EndResult::Now | EndResult::Before | EndResult::Never) | None, _) => {}
         }
-        if matches!(result, None | Some(EndResult::Now)) {
-            let end = self.end_request(call, token.map_or(EndTarget::Holder, EndTarget::Token));
-            self.entry(id).ends.push(end);
-        }
-    }
-
-    fn end_request(&self, call: usize, target: EndTarget<'a>) -> EndRequest<'a> {
-        let op = &self.timeline.ops[call];
-        let (node, viewpoint) = (op.node.unwrap_or_default(), self.viewpoint_of(op));
-        EndRequest { call, node, viewpoint, target, span: effect_span(op), is_acked: op.acked().is_some() }
     }
 
     fn add_lists_and_revocations(&mut self) {
@@ -311,9 +237,9 @@ impl<'a> Sightings<'a> {
                     }
                 }
                 Operation::Revoke { lease, result: Some(EndResult::Now) } => {
-                    let end = self.end_request(call, EndTarget::Lease(lease));
                     for id in bound.get(lease.as_str()).into_iter().flatten() {
-                        self.entry(*id).ends.push(end.clone());
+                        let end = GrantEnd::new(&timeline.ops, call, id.0, id.1, EndTarget::Lease(lease));
+                        self.entry(*id).ends.push(end);
                     }
                 }
                 _ => {}
@@ -470,13 +396,6 @@ impl Sighting<'_> {
 
 fn holder<'a>(owner: &'a str, token: &'a str) -> Shown<'a> {
     Shown::Holder(owner, Some(token).filter(|token| !token.is_empty()))
-}
-
-/// Returns the time in which a call can have taken effect. Without an answer that is for ever,
-/// unless the referee itself has dropped the answer.
-fn effect_span(op: &ClientOp) -> Span {
-    let is_over = op.acked().is_some() || op.error == Some(ANSWER_DROPPED);
-    if is_over { op.span() } else { Span { from: op.invoked, to: u64::MAX } }
 }
 
 /// Returns the cluster, and each node's processes between the faults that kill them.

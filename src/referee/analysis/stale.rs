@@ -69,9 +69,9 @@ pub fn find(timeline: &Timeline) -> StaleReads {
 /// Returns what ended or replaced the shown grant before the read began.
 fn replaced_grant(timeline: &Timeline, name: &str, token: &str, read: &ClientOp) -> Option<Replacement> {
     let grant = timeline.grant(name, token)?;
-    let ends = timeline.names.ended_by(grant).filter_map(|end| Some((end.acked?, end.op)));
+    let ends = timeline.names.ended_by(grant).filter_map(|end| Some((end.acked?, end.call)));
     let bare = timeline.names.endings(name).iter().filter(|end| ends_any_grant(timeline, end, grant));
-    let bare = bare.filter_map(|end| Some((end.acked?, end.op)));
+    let bare = bare.filter_map(|end| Some((end.acked?, end.call)));
     let successors = timeline.names.of(name).iter().filter(|next| {
         next.fresh && next.owner != grant.owner && next.invoked >= grant.acked && !timeline.is_recorded_loser(next)
     });
@@ -83,7 +83,7 @@ fn replaced_grant(timeline: &Timeline, name: &str, token: &str, read: &ClientOp)
 
 fn ends_any_grant(timeline: &Timeline, end: &GrantEnd, grant: &AckedGrant) -> bool {
     // Without consensus, a call without a token certainly ends only grants of its own node.
-    end.token.is_none() && grant.acked <= end.invoked && (timeline.one_order() || end.node == grant.node)
+    end.token().is_none() && grant.acked <= end.span.from && (timeline.one_order() || Some(end.node) == grant.node)
 }
 
 /// Returns a grant that the read should have shown: acknowledged before the read began, and not
@@ -112,8 +112,7 @@ fn removal_of(timeline: &Timeline, group: &str, member: &str, read: &ClientOp) -
     if timeline
         .groups
         .unanswered(group)
-        .iter()
-        .any(|unanswered| unanswered.owner == member && unanswered.invoked <= read.span().to)
+        .any(|unanswered| unanswered.owner == member && unanswered.span.from <= read.span().to)
     {
         return None;
     }
@@ -121,13 +120,13 @@ fn removal_of(timeline: &Timeline, group: &str, member: &str, read: &ClientOp) -
         .groups
         .endings(group)
         .iter()
-        .filter(|end| end.owner == Some(member) && end.acked.is_some_and(|acked| acked < read.invoked))
+        .filter(|end| end.member == Some(member) && end.acked.is_some_and(|acked| acked < read.invoked))
         .filter(|end| {
             joins().all(|grant| {
-                grant.acked < end.invoked && (timeline.one_order() || grant.node == end.node)
+                grant.acked < end.span.from && (timeline.one_order() || grant.node == Some(end.node))
                     || grant.invoked > read.ended.unwrap_or(u64::MAX)
             })
         })
-        .filter_map(|end| Some((end.acked?, end.op)))
+        .filter_map(|end| Some((end.acked?, end.call)))
         .min()
 }

@@ -129,14 +129,9 @@ impl<'a> Timeline<'a> {
     pub fn expiries(&self) -> Vec<(ObjectKey<'a>, u64, u64)> {
         let names = self.names.all().map(|grant| (ObjectKey::Name(grant.key), grant.lease));
         let groups = self.groups.all().map(|grant| (ObjectKey::Group(grant.key), grant.lease));
-        let unanswered = self
-            .names
-            .all_unanswered()
-            .map(|unanswered| (ObjectKey::Name(unanswered.key), grants::lease_of(&self.ops, unanswered.op)));
-        let joins = self
-            .groups
-            .all_unanswered()
-            .map(|unanswered| (ObjectKey::Group(unanswered.key), grants::lease_of(&self.ops, unanswered.op)));
+        let unanswered =
+            self.names.all_unanswered().map(|unanswered| (ObjectKey::Name(unanswered.key), unanswered.lease));
+        let joins = self.groups.all_unanswered().map(|unanswered| (ObjectKey::Group(unanswered.key), unanswered.lease));
         let all = names.chain(groups).chain(unanswered).chain(joins);
         all.filter_map(|(key, lease)| {
             let lease = self.leases.get(lease?).filter(|lease| lease.may_end() < self.run_end())?;

@@ -5,7 +5,7 @@ use std::fmt;
 
 use quorate_api::NodeId;
 
-use super::grants::{GrantIndex, lease_of};
+use super::grants::GrantIndex;
 use super::timeline::Timeline;
 use crate::run::history::{Operation, Process};
 use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
@@ -45,7 +45,7 @@ impl<'a> WatchedSlot<'a> {
     pub fn calls(&self, timeline: &Timeline, token: &str) -> Vec<usize> {
         let grants = self.grants(timeline);
         let made = grants.of(self.key).iter().filter(|grant| grant.token == token);
-        made.flat_map(|grant| grants.endings_of(grant).map(|end| end.op).chain([grant.op])).collect()
+        made.flat_map(|grant| grants.endings_of(grant).map(|end| end.call).chain([grant.op])).collect()
     }
 }
 
@@ -79,12 +79,11 @@ impl WatcherLog<'_> {
         }
         let grants = WatchedSlot::of(change).grants(timeline);
         let acked = grants.of(&change.key).iter().filter(|grant| grant.token == change.token);
-        let unanswered = grants.unanswered(&change.key).iter().map(|asked| (asked.owner, asked.op));
+        let unanswered = grants.unanswered(&change.key).map(|asked| (asked.owner, asked.lease));
         // The record of a conflict does not name the loser's lease.
-        let has_lease =
-            |op| change.kind == ChangeKind::Conflict || lease_of(&timeline.ops, op) == change.lease.as_deref();
-        let mut asked = acked.map(|grant| (grant.owner, grant.op)).chain(unanswered);
-        (!asked.any(|(owner, op)| owner == change.owner && has_lease(op))).then_some("no call made such a grant")
+        let has_lease = |lease| change.kind == ChangeKind::Conflict || lease == change.lease.as_deref();
+        let mut asked = acked.map(|grant| (grant.owner, grant.lease)).chain(unanswered);
+        (!asked.any(|(owner, lease)| owner == change.owner && has_lease(lease))).then_some("no call made such a grant")
     }
 }
 

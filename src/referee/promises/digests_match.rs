@@ -86,8 +86,10 @@ fn is_held(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant, keep_
     let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
     let is_restarted = |from: u64| was_killed(timeline, node, Span { from, to: span.to });
     let is_gone = grants.ended_by(grant).any(|end| {
-        let is_known = timeline.one_order() || (end.node == Some(node) && !is_restarted(end.invoked));
-        is_known && end.acked.is_some_and(|acked| acked < span.from) && timeline.ops[end.op].operation.lease().is_none()
+        let is_known = timeline.one_order() || (end.node == node && !is_restarted(end.span.from));
+        is_known
+            && end.acked.is_some_and(|acked| acked < span.from)
+            && timeline.ops[end.call].operation.lease().is_none()
     });
     if is_gone {
         return Some(false);
@@ -131,8 +133,8 @@ fn violation(
     let concerned = lease.grants.iter().filter(|leased| leased.grant.key == key && leased.grant.invoked < op.invoked);
     let calls = concerned.flat_map(|leased| {
         let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
-        let ends = grants.endings_of(leased.grant).filter(|end| end.invoked < op.invoked);
-        ends.map(|end| end.op).chain([leased.grant.op]).collect::<Vec<_>>()
+        let ends = grants.endings_of(leased.grant).filter(|end| end.span.from < op.invoked);
+        ends.map(|end| end.call).chain([leased.grant.op]).collect::<Vec<_>>()
     });
     Violation { key: key.to_owned(), ..Violation::of_call(timeline, call, text, calls) }
 }
@@ -176,9 +178,9 @@ pub mod tests {
     fn forced<'a>(real: &'a Timeline, edit: &mut Edit) -> Option<(&'a AckedGrant<'a>, usize, &'a ClientOp<'a>)> {
         let places = [&real.names, &real.groups].into_iter().flat_map(|grants| {
             grants.all().filter_map(move |grant| {
-                let end = grants.ended_by(grant).find(|end| real.ops[end.op].operation.lease().is_none())?;
-                let next = keep_alives(real, grant.lease).into_iter().find(|op| op.invoked > end.invoked)?;
-                (next.node == end.node).then_some((grant, end.op, next))
+                let end = grants.ended_by(grant).find(|end| real.ops[end.call].operation.lease().is_none())?;
+                let next = keep_alives(real, grant.lease).into_iter().find(|op| op.invoked > end.span.from)?;
+                (next.node == Some(end.node)).then_some((grant, end.call, next))
             })
         });
         edit.pick(places)

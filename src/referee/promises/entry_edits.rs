@@ -27,13 +27,13 @@ pub fn shows_member(view: &View, grant: &AckedGrant) -> bool {
 }
 
 pub fn is_only_grant(real: &Timeline, grant: &AckedGrant) -> bool {
-    real.names.of(grant.key).len() == 1 && real.names.unanswered(grant.key).is_empty()
+    real.names.of(grant.key).len() == 1 && real.names.unanswered(grant.key).next().is_none()
 }
 
 /// Returns whether no other call asked for the same. A list has no tokens to tell two joins apart.
 pub fn is_only_of_its_owner(grants: &GrantIndex, grant: &AckedGrant) -> bool {
     grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1
-        && grants.unanswered(grant.key).iter().all(|other| other.owner != grant.owner)
+        && grants.unanswered(grant.key).all(|other| other.owner != grant.owner)
 }
 
 /// Returns the grants of names that nobody ended, and that the last view shows.
@@ -70,7 +70,7 @@ pub fn kept_in_cut<'t>(
 pub fn endings<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
     real.names.all().filter(|grant| grant.fresh && grant.lease.is_none()).filter_map(move |grant| {
         let end = real.names.ended_by(grant).next().filter(|end| !end.came_late)?;
-        Some((grant, never_killed(real).find(|node| end.node == Some(*node))?, end.acked?))
+        Some((grant, never_killed(real).find(|node| end.node == *node)?, end.acked?))
     })
 }
 

@@ -6,7 +6,7 @@ use quorate_api::NodeId;
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::{Span, ns};
-use crate::analysis::grants::{AckedGrant, lease_of};
+use crate::analysis::grants::AckedGrant;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::{Observation, Timeline};
 use crate::analysis::words::{plural, seconds};
@@ -168,9 +168,9 @@ fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64>
 fn untruth(timeline: &Timeline, lease: &str, notice: &Conflict, records: &BTreeMap<&str, &Conflict>) -> Option<String> {
     let (name, (loser, token)) = (&notice.name, &notice.loser);
     let acked =
-        timeline.names.of(name).iter().filter(|grant| grant.token == token).map(|grant| (grant.owner, grant.op));
-    let unanswered = timeline.names.unanswered(name).iter().map(|grant| (grant.owner, grant.op));
-    if !acked.chain(unanswered).any(|(owner, call)| owner == loser && lease_of(&timeline.ops, call) == Some(lease)) {
+        timeline.names.of(name).iter().filter(|grant| grant.token == token).map(|grant| (grant.owner, grant.lease));
+    let unanswered = timeline.names.unanswered(name).map(|grant| (grant.owner, grant.lease));
+    if !acked.chain(unanswered).any(|(owner, bound_to)| owner == loser && bound_to == Some(lease)) {
         return Some(format!(
             "lease {lease} was notified of the loss of {loser} (token {token}), which is not bound to it"
         ));
@@ -180,7 +180,7 @@ fn untruth(timeline: &Timeline, lease: &str, notice: &Conflict, records: &BTreeM
         records.get(notice.id.as_str()).is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
     let is_rival = |owner: &str| owner == notice.winner.0 && owner != loser;
     let acked = timeline.names.of(name).iter().any(|grant| is_rival(grant.owner) && grant.token == notice.winner.1);
-    let is_asked = acked || timeline.names.unanswered(name).iter().any(|grant| is_rival(grant.owner));
+    let is_asked = acked || timeline.names.unanswered(name).any(|grant| is_rival(grant.owner));
     match (differs, is_asked) {
         (true, _) => {
             Some(format!("record {} reached lease {lease} with another loser than the servers have", notice.id))

@@ -112,7 +112,7 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
     let may_lose = |until: u64| {
         let race = grant.invoked.saturating_sub(ns(timeline.run.bounds.confirmation));
         let rivals = timeline.names.of(grant.key).iter().filter(|rival| rival.owner != grant.owner);
-        let unanswered = timeline.names.unanswered(grant.key).iter().map(|rival| rival.invoked);
+        let unanswered = timeline.names.unanswered(grant.key).map(|rival| rival.span.from);
         let mut asked = rivals.filter(|rival| rival.acked >= race).map(|rival| rival.invoked).chain(unanswered);
         asked.any(|invoked| invoked < until) || !is_calm(timeline, Span { from: race, to: until })
     };

@@ -6,9 +6,10 @@ use quorate_api::NodeId;
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
+use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{EndTarget, Shown, Sightings};
+use crate::analysis::sightings::{Shown, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 
@@ -101,12 +102,14 @@ impl LossFinder<'_> {
     /// lost, the answer would have been that it had ended before.
     fn was_there_at_its_end(&self, knowledge: &Knowledge, grant: usize) -> bool {
         let Some(token) = knowledge.entry.grants[grant].token else { return false };
-        knowledge.entry.ends.iter().filter(|end| end.is_acked && end.target == EndTarget::Token(token)).any(|end| {
-            let known = end.viewpoint.and_then(|viewpoint| knowledge.known(grant).get(&viewpoint));
-            known.is_some_and(|known| known.at < end.span.from)
-                && end.span.to < knowledge.excused_from(grant, end.node, Some(end.call))
-                && !self.may_have_lost(knowledge, grant, end.node, end.span.to, true)
-        })
+        knowledge.entry.ends.iter().filter(|end| end.acked.is_some() && end.target == EndTarget::Token(token)).any(
+            |end| {
+                let known = knowledge.viewpoint_of(end).and_then(|viewpoint| knowledge.known(grant).get(&viewpoint));
+                known.is_some_and(|known| known.at < end.span.from)
+                    && end.span.to < knowledge.excused_from(grant, end.node, Some(end.call))
+                    && !self.may_have_lost(knowledge, grant, end.node, end.span.to, true)
+            },
+        )
     }
 
     /// Returns whether the node may have learnt by `at` that the grant has lost a conflict. A loss

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
+use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{CLUSTER, EndTarget, Shown, Sightings};
+use crate::analysis::sightings::{CLUSTER, Shown, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 
@@ -87,8 +88,8 @@ fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
 fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Option<Violation> {
     let (entry, made) = (knowledge.entry, &knowledge.entry.grants[grant]);
     let target = EndTarget::Token(made.token.filter(|_| made.lease.is_none())?);
-    entry.ends.iter().filter(|end| end.is_acked && end.target == target).find_map(|end| {
-        let viewpoint = end.viewpoint.filter(|viewpoint| *viewpoint != CLUSTER)?;
+    entry.ends.iter().filter(|end| end.acked.is_some() && end.target == target).find_map(|end| {
+        let viewpoint = knowledge.viewpoint_of(end).filter(|viewpoint| *viewpoint != CLUSTER)?;
         let (known, gone) = (knowledge.known(grant).get(&viewpoint)?, knowledge.gone(grant).get(&viewpoint)?);
         (known.at.max(gone.at) < end.span.from).then(|| {
             let ((reason, _), op) = (knowledge.reason(viewpoint, *gone), &timeline.ops[end.call]);
@@ -233,12 +234,12 @@ pub mod tests {
         ),
         Mutation::harmless("cp,ap", "an unregister has an unknown outcome", |real, edit| {
             let (grant, ..): (&AckedGrant, _, _) = ended(real, edit)?;
-            edit.unanswer(&real.ops[real.names.ended_by(grant).next()?.op], EventKind::Info);
+            edit.unanswer(&real.ops[real.names.ended_by(grant).next()?.call], EventKind::Info);
             Some(grant.key.into())
         }),
         Mutation::unknown("cp,ap", "nobody looks at a name after its end", |real, edit| {
             let (grant, ..) = ended(real, edit)?;
-            let kept = [grant.op, real.names.ended_by(grant).next()?.op].map(|call| real.ops[call].index);
+            let kept = [grant.op, real.names.ended_by(grant).next()?.call].map(|call| real.ops[call].index);
             edit.remove(|event| !kept.contains(&event.end_of.unwrap_or(event.index)));
             Some(String::new())
         }),

@@ -28,7 +28,7 @@ fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
     let mut calls = Vec::new();
     for grant in held.filter(|grant| timeline.names.given_up_at(grant).is_none_or(|at| at >= from)) {
         calls.push(grant.op);
-        calls.extend(timeline.names.endings_of(grant).min_by_key(|end| end.invoked).map(|end| end.op));
+        calls.extend(timeline.names.endings_of(grant).min_by_key(|end| end.span.from).map(|end| end.call));
     }
     let owners = duplicate.owners.iter().map(String::as_str).collect::<Vec<_>>().join(" and ");
     let how = if duplicate.seen_by_clients { "had been granted it" } else { "were shown as its owners" };

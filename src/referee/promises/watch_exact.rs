@@ -186,14 +186,14 @@ impl<'t> Truth<'t> {
             let keys: BTreeSet<&str> = index.keys().chain(index.all_unanswered().map(|asked| asked.key)).collect();
             for end in keys.into_iter().flat_map(|key| index.endings(key)) {
                 if let Operation::Unregister { result, .. } | Operation::Leave { result, .. } =
-                    timeline.ops[end.op].operation
+                    timeline.ops[end.call].operation
                     && *result == Some(EndResult::Now)
                 {
-                    ends.push((WatchedSlot { key: end.key, member: end.owner.filter(|_| of_group) }, end));
+                    ends.push((WatchedSlot { key: end.key, member: end.member }, end));
                 }
             }
         }
-        ends.sort_by_key(|(_, end)| (end.token.is_none(), end.acked));
+        ends.sort_by_key(|(_, end)| (end.token().is_none(), end.acked));
         let (horizons, mut over) = (Horizons::of(timeline), HashMap::new());
         for lease in leased::all(timeline).values() {
             let revoked = lease.history.revoked.and_then(|revoked| Some(revoked.acked?.1));
@@ -231,9 +231,9 @@ impl<'t> Truth<'t> {
         let revoked = lease.and_then(|lease| lease.revoked);
         match change.kind {
             ChangeKind::Ended => slot.grants(timeline).endings(slot.key).iter().any(|end| {
-                let is_meant = end.owner == slot.member && end.token.is_none_or(|token| token == change.token);
-                let is_call = timeline.ops[end.op].operation.lease().is_none();
-                is_call && is_meant && !end.came_late && has_revision(end.invoked, end.acked)
+                let is_meant = end.member == slot.member && end.token().is_none_or(|token| token == change.token);
+                let is_call = timeline.ops[end.call].operation.lease().is_none();
+                is_call && is_meant && !end.came_late && has_revision(end.span.from, end.acked)
             }),
             ChangeKind::Revoked => {
                 revoked.is_some_and(|revoked| has_revision(revoked.invoked, revoked.acked.map(|(_, acked)| acked)))
@@ -290,7 +290,7 @@ impl<'t> SegmentCheck<'t, '_> {
             let slot = WatchedSlot::of(entry);
             let grants = slot.grants(timeline);
             let is_answered = grants.of(slot.key).iter().filter(|grant| grant.token == entry.token).any(|grant| {
-                let ends = grants.endings_of(grant).filter(|end| end.token.is_some() || end.invoked > grant.acked);
+                let ends = grants.endings_of(grant).filter(|end| end.token().is_some() || end.span.from > grant.acked);
                 ends.filter_map(|end| end.acked).any(|acked| truth.revisions.greatest(acked) <= segment.from)
             });
             let is_reported =
@@ -397,13 +397,13 @@ impl<'t> SegmentCheck<'t, '_> {
         // Each event answers for one call. In this order, no call takes one that another needs.
         for (slot, end) in truth.ends.iter().filter(|(slot, _)| segment.watcher.wants(slot.key)) {
             let acked = end.acked.unwrap_or(u64::MAX);
-            let range = truth.revisions.least(end.invoked)..=truth.revisions.greatest(acked);
-            if (*range.start() <= segment.from && end.invoked < segment.began) || !self.reaches(acked) {
+            let range = truth.revisions.least(end.span.from)..=truth.revisions.greatest(acked);
+            if (*range.start() <= segment.from && end.span.from < segment.began) || !self.reaches(acked) {
                 continue;
             }
             let events = unused.entry(*slot).or_default();
             let fits =
-                |(revision, token): &(u64, &str)| range.contains(revision) && end.token.is_none_or(|of| of == *token);
+                |(revision, token): &(u64, &str)| range.contains(revision) && end.token().is_none_or(|of| of == *token);
             if let Some(at) = events.iter().position(fits) {
                 events.remove(at);
                 continue;
@@ -411,8 +411,8 @@ impl<'t> SegmentCheck<'t, '_> {
             let is_before =
                 |grant: &&AckedGrant| grant.invoked < acked && slot.member.is_none_or(|own| own == grant.owner);
             let last = slot.grants(truth.timeline).of(slot.key).iter().rfind(is_before);
-            let what = format!("the event of “{}” at {}", truth.timeline.ops[end.op].describe(), seconds(acked));
-            self.missed(*slot, end.token.or(last.map(|grant| grant.token)).unwrap_or_default(), acked, what);
+            let what = format!("the event of “{}” at {}", truth.timeline.ops[end.call].describe(), seconds(acked));
+            self.missed(*slot, end.token().or(last.map(|grant| grant.token)).unwrap_or_default(), acked, what);
         }
         for (slot, entry) in standing {
             if let Some(&by) = truth.over.get(&(slot.key, entry.token.as_str())).filter(|by| self.reaches(**by)) {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::findings::Findings;
 use crate::analysis::faults::ms;
-use crate::analysis::grants::{AckedGrant, UnansweredGrant};
+use crate::analysis::grants::{AckedGrant, GrantRequest};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::ops::ClientOutcome;
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
@@ -310,7 +310,7 @@ fn owner_rows<'a>(timeline: &Timeline<'a>, name: &str) -> Vec<OwnerRow<'a>> {
 
 fn acked_bar<'a>(timeline: &Timeline, grant: &AckedGrant<'a>) -> GrantBar<'a> {
     let hold = hold_of(timeline, grant);
-    let ending = timeline.names.endings_of(grant).min_by_key(|end| end.invoked);
+    let ending = timeline.names.endings_of(grant).min_by_key(|end| end.span.from);
     let taken_away = hold.to < timeline.run_end();
     let (end, maybe) = match ending {
         _ if taken_away && timeline.is_recorded_loser(grant) => ("lost", None),
@@ -335,13 +335,13 @@ fn acked_bar<'a>(timeline: &Timeline, grant: &AckedGrant<'a>) -> GrantBar<'a> {
 }
 
 /// Returns a registration that was never answered, until its owner learns more.
-fn unanswered_bar<'a>(timeline: &Timeline, unanswered: &UnansweredGrant<'a>) -> GrantBar<'a> {
+fn unanswered_bar<'a>(timeline: &Timeline, unanswered: &GrantRequest<'a>) -> GrantBar<'a> {
     let again = timeline.names.of(unanswered.key).iter().filter(|grant| grant.owner == unanswered.owner);
-    let again = again.map(|grant| grant.acked).filter(|acked| *acked > unanswered.invoked).min();
+    let again = again.map(|grant| grant.acked).filter(|acked| *acked > unanswered.span.from).min();
     GrantBar {
-        asked: ms(unanswered.invoked),
+        asked: ms(unanswered.span.from),
         acked: None,
-        until: ms(unanswered.invoked),
+        until: ms(unanswered.span.from),
         maybe: Some(ms(again.unwrap_or_else(|| timeline.run_end()))),
         token: "",
         node: None,
