@@ -68,10 +68,9 @@ pub use crate::promises::{JudgedPromise, Verdict, Violation};
 pub use crate::report::{Findings, JudgedRuns, analyse, judge, terminal_table, write_report};
 pub use crate::run::faults::actions::{ActionName, NodeEffect};
 pub use crate::run::faults::active::BrokenLinks;
-pub use crate::run::faults::kinds::{FaultKind, FaultKinds};
+pub use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
 pub use crate::run::faults::plan::FaultPlan;
 pub use crate::run::faults::schedule::Schedule;
-pub use crate::run::faults::stress::FaultChoice;
 pub use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 pub use crate::run::history::{
     Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState, Header, HistoryEvent, JoinResult,

@@ -312,7 +312,7 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
         ("maelstrom-broadcast:ruby", "ruby/broadcast.rb", Some("nothing-lost")),
     ] {
         let (dir, system) = (temporary(), format!("{command} {checkout}/demo/{node}"));
-        // Under the default faults, raft.rb sometimes loses a write: a delayed append truncates a log.
+        // Under `stress`, raft.rb sometimes loses a write: a delayed append truncates a log.
         let (code, report, printed) =
             by_program(&dir.path().join("run"), &["--systems", &system, "--faults", "halves"]);
         assert_eq!(code, Some(broken.is_some().into()), "{printed}");

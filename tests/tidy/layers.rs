@@ -102,6 +102,7 @@ const KNOWN_CYCLES: &[(&[&str], &str)] = &[
             "referee/run/workload/contest",
             "referee/run/workload/context",
             "referee/run/workload/generator",
+            "referee/run/workload/lin_kv",
             "referee/run/workload/recorder",
             "referee/run/workload/resources",
         ],

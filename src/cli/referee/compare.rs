@@ -39,7 +39,7 @@ pub struct CompareArgs {
     /// Nodes of each system
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=15))]
     pub nodes: u16,
-    /// How long each system runs [default: 20, or as long as the faults and the slowest system need]
+    /// How long each system runs [default: 20, or as long as the faults and the systems need]
     #[arg(long, value_name = "N", value_parser = number::<u64>(8..=600))]
     pub seconds_per_system: Option<u64>,
     /// Repeat the workload and faults of the run that had this seed [default: random]

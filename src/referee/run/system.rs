@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
-use super::faults::stress::FaultChoice;
+use super::faults::kinds::FaultChoice;
 use super::history::{Conflict, Operation, View};
 use super::watched::WatcherEvent;
 

@@ -132,7 +132,7 @@ impl fmt::Display for FaultKind {
     }
 }
 
-/// The value of `--faults`: names of kinds joined by commas, or `none`.
+/// A list in `--faults`: names of kinds joined by commas, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultKinds(pub Vec<FaultKind>);
 
@@ -164,6 +164,50 @@ impl fmt::Display for FaultKinds {
             return f.write_str("none");
         }
         f.write_str(&self.0.iter().map(|kind| kind.as_str()).collect::<Vec<_>>().join(","))
+    }
+}
+
+const STRESS: &str = "stress";
+
+/// The value of `--faults`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FaultChoice {
+    /// Kinds that take turns, with time to recover between them.
+    Turns(FaultKinds),
+    /// Many short faults, see `FaultPlan::stress`.
+    Stress,
+}
+
+impl FaultChoice {
+    /// Returns kinds of fault that a system has to support for this choice.
+    pub fn required_kinds(&self) -> &[FaultKind] {
+        match self {
+            Self::Turns(kinds) => &kinds.0,
+            Self::Stress => &[FaultKind::Halves, FaultKind::Pause],
+        }
+    }
+}
+
+impl FromStr for FaultChoice {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            STRESS => Ok(Self::Stress),
+            _ if text.split(',').any(|word| word == STRESS) => {
+                Err(format!("{STRESS} is a whole schedule, so give it alone"))
+            }
+            _ => text.parse().map(Self::Turns),
+        }
+    }
+}
+
+impl fmt::Display for FaultChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Turns(kinds) => kinds.fmt(f),
+            Self::Stress => f.write_str(STRESS),
+        }
     }
 }
 

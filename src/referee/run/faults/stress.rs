@@ -8,22 +8,19 @@
 //! leader therefore stays in the minority until it has been replaced, and its successor is
 //! partitioned within about a second. That works for short and long election timeouts alike.
 
-use std::fmt;
 use std::ops::Range;
-use std::str::FromStr;
 
 use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::actions::FaultAction;
-use super::kinds::{FaultKind, FaultKinds};
+use super::kinds::FaultKind;
 use super::links::Delay;
 use super::plan::FaultPlan;
 use super::schedule::Fault;
 use super::target::Candidates;
 
-const NAME: &str = "stress";
 const DEFAULT_SECONDS: u64 = 90;
 /// The time in which the cluster can elect a leader between two series of faults.
 const CALM_MS: u64 = 2_000;
@@ -43,48 +40,6 @@ const ROUND_MS_MAX: u64 = (LEADER_PARTITIONS + OVERLAPPING_PARTITIONS) as u64 * 
 const DELAYS_MS: [u32; 3] = [20, 100, 50];
 /// The node that stands for the leader until a fault is aimed at the real one.
 const LEADER: NodeId = 1;
-
-/// The value of `--faults`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FaultChoice {
-    /// Kinds that take turns, with time to recover between them.
-    Turns(FaultKinds),
-    /// Many short faults, see [`FaultPlan::stress`].
-    Stress,
-}
-
-impl FaultChoice {
-    /// Returns kinds of fault that a system has to support for this choice.
-    pub fn required_kinds(&self) -> &[FaultKind] {
-        match self {
-            Self::Turns(kinds) => &kinds.0,
-            Self::Stress => &[FaultKind::Halves, FaultKind::Pause],
-        }
-    }
-}
-
-impl FromStr for FaultChoice {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            NAME => Ok(Self::Stress),
-            _ if text.split(',').any(|word| word == NAME) => {
-                Err(format!("{NAME} is a whole schedule, so give it alone"))
-            }
-            _ => text.parse().map(Self::Turns),
-        }
-    }
-}
-
-impl fmt::Display for FaultChoice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Turns(kinds) => kinds.fmt(f),
-            Self::Stress => f.write_str(NAME),
-        }
-    }
-}
 
 impl FaultPlan {
     /// Plans one partition of at least `long_ms`, and then short faults for the rest of the run,
@@ -108,7 +63,7 @@ impl FaultPlan {
         let seconds = seconds.unwrap_or(DEFAULT_SECONDS.max(least_seconds));
         if seconds < least_seconds {
             return Err(format!(
-                "--faults {NAME} takes at least {least_seconds} s per system. Allow more time, or use --faults halves"
+                "--faults stress takes at least {least_seconds} s per system. Allow more time, or use --faults halves"
             ));
         }
 

@@ -29,14 +29,13 @@ use super::process::{ChildSpawner, shell_word};
 use super::program::{Program, first_breakdown};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
-use crate::run::faults::kinds::{FaultKind, FaultKinds};
-use crate::run::faults::stress::FaultChoice;
+use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
 use crate::run::history::{Conflict, View};
 use crate::run::system::{ABOUT, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient, WARNING};
 
-/// Clients on each node for `lin-kv`: enough that some are free while others wait for an old leader.
+/// Clients on each node for `lin-kv`: enough that some are free while others time out.
 const LIN_KV_CLIENTS: usize = 20;
-/// Requests per second for `broadcast`. Many of these nodes log their whole state with each message.
+/// Requests per second for `broadcast`. Many nodes log their whole state with each message.
 const BROADCAST_RATE: u32 = 20;
 /// Long enough for a deposed leader to respond after a short partition has healed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -236,7 +236,7 @@ impl LineRouter {
         let peers_needed = self.nodes.len() / 2;
         let led_at = |node: NodeId| {
             let heard = since(peers_needed, &traffic.passed, &|(_, to)| to == node)?;
-            // Among three nodes, a follower also hears from enough peers. But it writes to only one.
+            // Among three nodes, a follower also hears from enough peers, but writes to only one.
             let wrote = since(peers_needed + 1, &traffic.sent, &|(from, _)| from == node)?;
             Some((heard.min(wrote), node))
         };

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 pub const TRACE_FILE: &str = "messages.ndjson";
 const FILE_BYTES_MAX: usize = 256 << 20;
-/// A longer body is saved as a string with its beginning. Some nodes send their whole log each time.
+/// A longer body is saved as a string with its beginning. Some nodes send their whole log.
 const BODY_BYTES_MAX: usize = 4 << 10;
 /// An upper estimate of the bytes in a line apart from its body.
 const LINE_BYTES: usize = 110;
