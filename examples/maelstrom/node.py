@@ -6,6 +6,9 @@ import sys
 import threading
 import time
 
+# With `python3 -u` or PYTHONUNBUFFERED, sys.stdout drops the rest of a write that a pause interrupts.
+OUTPUT = open(sys.stdout.fileno(), "w", closefd=False)
+
 
 class Node:
     """Calls `on_TYPE(message, **body)` for each message, and `tick()` ten times a second."""
@@ -16,7 +19,7 @@ class Node:
         self.forward({"src": self.name, "body": {"type": kind, **fields}}, dest)
 
     def forward(self, message, dest):
-        print(json.dumps({**message, "dest": dest}), flush=True)
+        print(json.dumps({**message, "dest": dest}), file=OUTPUT, flush=True)
 
     def reply(self, request, kind, **fields):
         self.send(request["src"], kind, in_reply_to=request["body"]["msg_id"], **fields)

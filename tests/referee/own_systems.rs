@@ -84,7 +84,7 @@ impl Example {
 #[test]
 fn a_right_raft_holds_and_one_whose_leader_reads_alone_is_convicted() {
     let Some(example) = Example::of("maelstrom") else { return };
-    let flags = "--faults isolate-leader --seconds-per-system 14";
+    let flags = "--faults isolate-leader --seconds-per-system 14 --rate 100";
     let (printed, found) = example.compare("maelstrom:./raft.py", flags, 0);
     assert_eq!(verdict(&found, "minority-refuses"), "holds", "{printed}");
     let (printed, found) = example.compare("maelstrom:python3 gallery.py local-reads", flags, 1);
@@ -151,6 +151,8 @@ fn followers_need_not_forward_requests_but_the_majority_has_to_elect_a_leader() 
     let example = example.edit("raft.py", "elif self.leader:", "elif False:");
     example.compare("maelstrom:./raft.py", "--seconds-per-system 38", 0);
     let example = example.edit("raft.py", "elif time.monotonic()", "elif not self.leader and time.monotonic()");
+    // A failed cas is a response, but it is not progress.
+    let example = example.edit("raft.py", "code=11", "code=22");
     let (printed, found) = example.compare("maelstrom:./raft.py", "--seconds-per-system 38", 1);
     assert_eq!(verdict(&found, "majority-goes-on"), "violated", "{printed}");
 }
@@ -159,7 +161,7 @@ fn followers_need_not_forward_requests_but_the_majority_has_to_elect_a_leader() 
 #[ignore = "long: it waits for every timeout"]
 fn a_run_ends_on_time_and_does_not_pass_if_all_nodes_hang() {
     let Some(example) = Example::of("maelstrom") else { return };
-    let hang = "key = body[\"key\"]\n        key == 30 and time.sleep(1000)";
+    let hang = "key = body[\"key\"]\n        key == 10 and time.sleep(1000)";
     let example = example.edit("raft.py", "key = body[\"key\"]", hang);
     let began = Instant::now();
     example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 25", 2);

@@ -55,7 +55,7 @@ pub struct CompareArgs {
     #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
     pub net: Net,
     /// Calls per second to each system, all clients together [default: 200, or 20 beside
-    /// maelstrom-broadcast:COMMAND]. For maelstrom:COMMAND it is an upper limit
+    /// a Maelstrom node, except for lin-kv under --faults stress]. For lin-kv it is an upper limit
     #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
     pub rate: Option<u32>,
     /// The directory for the results; on a real disk [default: quorate-runs/TIME-SEED]
@@ -140,8 +140,12 @@ fn run_in(
     out: &Path,
     started: Timestamp,
 ) -> anyhow::Result<Exit> {
-    let rate = rate(args.rate, slowest(&entrants));
-    let command = command(args, &plan, &fault_choice(args, &entrants), rate);
+    let choice = fault_choice(args, &entrants);
+    // `stress` needs many requests in flight, and lin-kv lowers the rate if the nodes fall behind.
+    let is_adaptive =
+        choice == FaultChoice::Stress && entrants.iter().any(|entrant| entrant.system.abilities().registers);
+    let rate = rate(args.rate, if is_adaptive { Pace::default() } else { slowest(&entrants) });
+    let command = command(args, &plan, &choice, rate);
     let comparison = Comparison {
         entrants,
         skipped: Vec::new(),

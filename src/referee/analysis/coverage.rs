@@ -7,7 +7,7 @@ use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
 use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED, Operation, Side};
-use crate::run::system::{Promises, UNREAD};
+use crate::run::system::{DOUBT, Promises};
 use crate::run::workload::clients::READ_TRIES;
 
 /// Returns each reason in one line.
@@ -45,7 +45,7 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     if let Some(key) = unread.first() {
         doubts.push(format!("{} could not be read at the end, such as {key}", plural(unread.len(), "key")));
     }
-    doubts.extend(timeline.run.fact(UNREAD).map(str::to_owned));
+    doubts.extend(timeline.run.facts.iter().filter(|fact| fact.what == DOUBT).map(|fact| fact.value.clone()));
     doubts
 }
 

@@ -1,8 +1,11 @@
 //! Each key of Maelstrom's `lin-kv` workload is a linearizable compare-and-set register.
 
-use super::Promise;
 use super::linearizable_names::judge_keys;
+use super::{Judgement, Promise};
 use crate::analysis::linearizable::Scope;
+use crate::analysis::timeline::Timeline;
+use crate::run::history::Operation;
+use crate::run::registers::ReadResult;
 
 pub const PROMISE: Promise = Promise {
     id: "linearizable-registers",
@@ -12,8 +15,36 @@ pub const PROMISE: Promise = Promise {
     case: ("key", "keys"),
     applies: |run| run.abilities.registers,
     promised: |promises| promises.linearizable,
-    judge: |timeline| judge_keys(timeline, Scope::Registers),
+    judge,
 };
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let mut judgement = judge_keys(timeline, Scope::Registers);
+    // The proof may not need the write of the impossible value, but its reader does.
+    for violation in &mut judgement.violations {
+        let source = violation.culprit.and_then(|culprit| source_of_value(timeline, culprit));
+        if let Some(source) = source.filter(|source| !violation.calls.contains(source)) {
+            violation.calls.push(source);
+            violation.span.from = violation.span.from.min(timeline.ops[source].invoked);
+        }
+    }
+    judgement
+}
+
+/// Returns the request that tried to write the value that another request read or compared with.
+fn source_of_value(timeline: &Timeline, call: usize) -> Option<usize> {
+    let reader = &timeline.ops[call];
+    let (Operation::Read { result: Some(ReadResult::Value(seen)), .. } | Operation::Cas { from: seen, .. }) =
+        reader.operation
+    else {
+        return None;
+    };
+    timeline.ops.iter().position(|op| {
+        let writes_it =
+            matches!(op.operation, Operation::Write { value, .. } | Operation::Cas { to: value, .. } if value == seen);
+        writes_it && op.key() == reader.key() && op.invoked <= reader.span().to
+    })
+}
 
 #[cfg(test)]
 pub mod tests {

@@ -38,7 +38,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         let mut by_node = BTreeMap::<Option<NodeId>, (usize, usize)>::new();
         for (_, op) in &writes {
             let (ok, all) = by_node.entry(op.node).or_default();
-            *ok += usize::from(op.outcome == OpOutcome::Ok);
+            *ok += usize::from(op.outcome == OpOutcome::Ok && (op.changes() || !timeline.run.promises.leader_only));
             *all += 1;
         }
         if by_node.is_empty() {
@@ -53,7 +53,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         (acked, tried) = (acked + ok, tried + all);
         let going_on = by_node.values().filter(|(ok, all)| ok * 2 >= *all).count();
         let has_stopped = if timeline.run.promises.leader_only {
-            ok == 0 && !acknowledges_in_second_half(timeline, span)
+            !acknowledges_in_second_half(timeline, span)
         } else {
             going_on * 2 < by_node.len()
         };
@@ -85,8 +85,9 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 /// Returns true if the majority acknowledged a write in the second half of a fault. If only the
 /// leader serves, the few writes after the time for an election may all have gone to followers.
+/// A failed `cas` does not count, because a node may decide it without replicating anything.
 fn acknowledges_in_second_half(timeline: &Timeline, in_force: Span) -> bool {
-    let mut writes = timeline.ops.iter().filter(|op| op.side == Some(Side::Majority) && op.writes());
+    let mut writes = timeline.ops.iter().filter(|op| op.side == Some(Side::Majority) && op.changes());
     let middle = in_force.from.midpoint(in_force.to);
     writes.any(|op| op.invoked >= middle && op.acked().is_some_and(|acked| acked <= in_force.to))
 }

@@ -129,6 +129,9 @@ fn fewer_faults(found: &Findings, most: &Findings) -> String {
 /// Describes what clients got from a system, in words that follow its name.
 pub(super) fn behaviour(found: &Findings) -> String {
     let mut clauses = Vec::new();
+    if let Some(registers) = found.promise("linearizable-registers").filter(|_| found.verdict == Verdict::Holds) {
+        return format!("was linearizable on all {}", plural(registers.cases, "key"));
+    }
     if majority_kept_working(found) {
         clauses.push("kept working where it had a majority".to_owned());
     }

@@ -12,15 +12,12 @@ use super::faults::plan::FaultPlan;
 use super::faults::schedule::Schedule;
 use super::finished::Bounds;
 use super::history::{Header, HistoryEvent, Operation};
-use super::system::{Abilities, Running, System, UNREAD};
+use super::system::{Abilities, DOUBT, Running, System};
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
 use super::workload::generator::Generator;
 use super::workload::{holders, observer, watchers};
-
-/// The shortest outage of a whole cluster that is worth a warning.
-const OUTAGE_SHOWN: Duration = Duration::from_secs(30);
 
 /// Record of a run, before it is analysed.
 #[derive(Clone, Debug)]
@@ -89,7 +86,7 @@ pub async fn run(
     while Arc::strong_count(&context) > 1 && aborted.elapsed() < Duration::from_secs(2) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let Conducted { schedule, mut warnings, unread } = conducted?;
+    let Conducted { schedule, mut warnings, doubts } = conducted?;
     context.recorder.nemesis(Operation::End);
     let header = Header {
         format: 1,
@@ -101,12 +98,7 @@ pub async fn run(
         concurrency: clients::count_clients(&context, system.abilities()) as u64,
     };
     let mut facts = context.running.facts().await.map_err(|why| RunnerError::Breakdown { system: name(), why })?;
-    if unread > 0 {
-        facts.push((
-            UNREAD.to_owned(),
-            format!("the nodes were too slow or unavailable for {unread} of the final reads"),
-        ));
-    }
+    facts.extend(doubts.into_iter().map(|doubt| (DOUBT.to_owned(), doubt)));
     let events = context.recorder.take();
     on_phase("stopping");
     // All tasks have ended, so nobody else holds the context.
@@ -151,8 +143,8 @@ fn create_context(running: Box<dyn Running>, abilities: Abilities, plan: &FaultP
 struct Conducted {
     schedule: Schedule,
     warnings: Vec<String>,
-    /// The number of keys that the final reads did not reach in time.
-    unread: usize,
+    /// Reasons why the run cannot be a pass.
+    doubts: Vec<String>,
 }
 
 async fn behaviour(
@@ -198,7 +190,7 @@ async fn behaviour(
     for caller in reading {
         tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, PlannedKind::Reads, end));
     }
-    let carried_out = carry_out(context, plan, abilities.leader, on_phase).await;
+    let carried_out = carry_out(context, plan, abilities, on_phase).await;
     // Also after a failure, so that nothing stays cut or paused.
     let lifted = end_all(context).await;
     let nemesis = |why| RunnerError::Nemesis { system: name(), why };
@@ -238,10 +230,14 @@ async fn behaviour(
         return Err(RunnerError::TooLong { system: name() });
     }
     let mut warnings = Vec::new();
-    if abilities.registers && outage >= OUTAGE_SHOWN {
-        warnings.push(format!(
-            "no request succeeded for {} s in a row, so the faults in that time tested little. If the nodes are slow \
-             to catch up, try --rate 10",
+    let mut doubts = Vec::new();
+    if unread > 0 {
+        doubts.push(format!("the nodes were too slow or unavailable for {unread} of the final reads"));
+    }
+    if abilities.registers && outage > plan.length() / 2 {
+        doubts.push(format!(
+            "no request succeeded for {} s, which is most of the run. If followers are slow to catch up, lower --rate \
+             or raise --seconds-per-system",
             outage.as_secs()
         ));
     }
@@ -249,7 +245,7 @@ async fn behaviour(
         let within = context.settings.agree_within.as_secs();
         warnings.push(format!("its servers did not show the same within {within} s of the last call"));
     }
-    Ok(Conducted { schedule, warnings, unread })
+    Ok(Conducted { schedule, warnings, doubts })
 }
 
 /// Returns when `stop` becomes true. Never returns if nobody can change it any more.

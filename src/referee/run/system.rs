@@ -67,8 +67,8 @@ pub fn interruption_fact(name: &str, owner: &str) -> String {
 /// Name of facts about problems that are no broken promise. The terminal shows them too.
 pub const WARNING: &str = "the referee warns";
 
-/// Name of the fact that says which keys the final reads did not reach in time.
-pub const UNREAD: &str = "final reads";
+/// Name of facts that say why the run tested too little to be a pass.
+pub const DOUBT: &str = "the run is in doubt";
 
 /// Name of the fact with half a sentence on what the system is.
 pub const ABOUT: &str = "about";

@@ -170,7 +170,7 @@ impl MessageClient {
             _ => Err(format!("its `type` has to be {expected} or error")),
         };
         read.map_err(|why| {
-            line.reject(format!("is a wrong answer to {body}: {why}:"));
+            line.reject(format!("is a wrong answer to {body}: {}:", shorten(&why)));
             RequestError::Rejected
         })
     }

@@ -20,6 +20,7 @@ use super::plan::FaultPlan;
 use super::probes::{self, ProbedCut};
 use super::schedule::{FORMAT, Fault, Schedule};
 use crate::run::history::{FaultEvent, FaultState, Operation};
+use crate::run::system::Abilities;
 use crate::run::workload::context::RunContext;
 
 /// How long before a fault the search for the leader begins, and how long after its time it ends.
@@ -33,7 +34,7 @@ const UP_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn carry_out(
     run: &Arc<RunContext>,
     plan: &FaultPlan,
-    has_leader: bool,
+    abilities: Abilities,
     report: &(dyn Fn(&str) + Sync),
 ) -> Result<Schedule, NemesisError> {
     let (phases, mut new_phases) = unbounded_channel();
@@ -41,7 +42,11 @@ pub async fn carry_out(
     plan.faults.iter().for_each(|fault| groups.entry(fault.group).or_default().push(fault.clone()));
     let mut tasks = JoinSet::new();
     for steps in groups.into_values() {
-        tasks.spawn(carry_out_steps(run.clone(), steps, has_leader, phases.clone()));
+        // Each change of leader makes a simple Raft begin the repair of its followers anew. Without
+        // a break it would never serve again. The first fault of each kind is always injected.
+        let is_repeated = plan.faults.iter().any(|other| other.kind == steps[0].kind && other.group < steps[0].group);
+        let spares_backlog = abilities.registers && is_repeated;
+        tasks.spawn(carry_out_steps(run.clone(), steps, abilities.leader, spares_backlog, phases.clone()));
     }
     drop(phases);
     let mut faults = Vec::new();
@@ -66,12 +71,19 @@ async fn carry_out_steps(
     run: Arc<RunContext>,
     mut steps: Vec<Fault>,
     has_leader: bool,
+    spares_backlog: bool,
     phases: UnboundedSender<&'static str>,
 ) -> Result<Vec<Fault>, NemesisError> {
     let first = steps.iter().map(Fault::at).min().unwrap_or_default();
     let leader = if has_leader { find_leader(&run, first).await } else { None };
     if let Some(leader) = leader {
         steps = steps.iter().map(|step| step.aimed_at(leader, run.running.nodes().len())).collect();
+    }
+    if spares_backlog && run.throttle().has_backlog(run.now()) {
+        for fault in &steps {
+            Injection { run: &run, fault, leader }.skip("the cluster had not recovered from earlier faults");
+        }
+        return Ok(steps);
     }
     // The schedule keeps the planned nodes, because other systems repeat it.
     let mut injected = steps.clone();

@@ -16,11 +16,15 @@ const INCREASE_PER_SUCCESS: f64 = 0.25;
 const DECREASE_PERIOD: Duration = Duration::from_secs(1);
 /// Requests that are sent this soon after the last success may just have gone to an old leader.
 const FAILOVER: Duration = Duration::from_millis(2_500);
+/// An outage that is longer than this is taken for a backlog, and not for an election.
+const BACKLOG: Duration = Duration::from_secs(7);
 
 /// All times are measured from the start of the run.
 pub struct Throttle {
     rate: f64,
     rate_max: f64,
+    /// The rate never rises above this again. Each backlog lowers it.
+    ceiling: f64,
     last_success: Duration,
     last_decrease: Duration,
     longest_outage: Duration,
@@ -32,6 +36,7 @@ impl Throttle {
         Self {
             rate: RATE_MIN.min(rate_max),
             rate_max,
+            ceiling: rate_max,
             last_success: Duration::ZERO,
             last_decrease: Duration::ZERO,
             longest_outage: Duration::ZERO,
@@ -45,7 +50,7 @@ impl Throttle {
     }
 
     pub fn on_success(&mut self, now: Duration) {
-        self.rate = (self.rate + INCREASE_PER_SUCCESS).min(self.rate_max);
+        self.rate = (self.rate + INCREASE_PER_SUCCESS).min(self.ceiling);
         self.longest_outage = self.longest_outage(now);
         self.last_success = now;
     }
@@ -55,7 +60,15 @@ impl Throttle {
         if self.last_success + FAILOVER < sent && self.last_decrease + DECREASE_PERIOD <= now {
             self.rate = (self.rate / 2.0).max(RATE_MIN).min(self.rate_max);
             self.last_decrease = now;
+            if self.has_backlog(sent) {
+                self.ceiling = (self.ceiling / 2.0).max(LONG_FAULT_RATE).min(self.rate_max);
+            }
         }
+    }
+
+    /// Returns true if no request has succeeded for longer than an election usually takes.
+    pub fn has_backlog(&self, now: Duration) -> bool {
+        self.last_success + BACKLOG < now
     }
 
     /// Returns the longest time so far in which no request succeeded.
@@ -82,5 +95,8 @@ mod tests {
         (11..30).for_each(|now| throttle.on_timeout(at(now - 2), at(now)));
         assert_eq!(throttle.share(false), 0.1);
         assert_eq!(throttle.longest_outage(at(30)), at(25));
+
+        (0..1_000).for_each(|_| throttle.on_success(at(31)));
+        assert_eq!(throttle.share(false), 0.2);
     }
 }

@@ -35,8 +35,8 @@ use crate::run::system::{ABOUT, Abilities, NOT_DONE, Pace, Promises, Reach, Runn
 
 /// Clients on each node for `lin-kv`: enough that some are free while others time out.
 const LIN_KV_CLIENTS: usize = 20;
-/// Requests per second for `broadcast`. Many nodes log their whole state with each message.
-const BROADCAST_RATE: u32 = 20;
+/// Requests per second, except under `stress`. Many nodes log their state with each message.
+const RATE: u32 = 20;
 /// Long enough for a deposed leader to respond after a short partition has healed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The Rafts of Maelstrom's tutorial stand after two to four seconds. This allows one split vote.
@@ -85,12 +85,12 @@ impl System for Maelstrom {
     }
 
     fn pace(&self) -> Pace {
-        let pace = Pace { timeout: Some(CALL_TIMEOUT), ..Pace::default() };
+        let pace = Pace { rate: Some(RATE), timeout: Some(CALL_TIMEOUT), ..Pace::default() };
         match self.workload {
             MaelstromWorkload::LinKv => {
                 Pace { election: Some(ELECTION), clients_per_node: Some(LIN_KV_CLIENTS), ..pace }
             }
-            MaelstromWorkload::Broadcast => Pace { convergence: Some(CONVERGENCE), rate: Some(BROADCAST_RATE), ..pace },
+            MaelstromWorkload::Broadcast => Pace { convergence: Some(CONVERGENCE), ..pace },
         }
     }
 
