@@ -99,7 +99,7 @@ fn a_node_whose_write_ignores_its_value_is_not_linearizable() {
     let Some(example) = Example::of("maelstrom") else { return };
     let example = example.edit("raft.py", "self.table[key] = body[\"value\"]", "self.table.setdefault(key, 0)");
     let (printed, _) = example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 8", 1);
-    assert!(printed.starts_with("raft.py is not linearizable") && printed.contains("read key "), "{printed}");
+    assert!(printed.starts_with("✗ raft.py is not linearizable") && printed.contains("read key "), "{printed}");
 
     for file in ["run", "run/raft.py/history.ndjson", "run/raft.py/history.edn"] {
         let checked = Command::new(QUORATE).arg("check").arg(example.0.path().join(file)).output().unwrap();
@@ -141,7 +141,7 @@ fn a_node_with_a_data_directory_is_killed_and_has_to_keep_its_log() {
     example.compare("maelstrom:./raft.py {data}", flags, 0);
     let example = example.edit("raft.py", "self.storage.save_entries(index, entries)", "pass");
     let (printed, _) = example.compare("maelstrom:./raft.py {data}", flags, 1);
-    assert!(printed.starts_with("raft.py is not linearizable: it lost at least"), "{printed}");
+    assert!(printed.starts_with("✗ raft.py is not linearizable: it lost at least"), "{printed}");
 }
 
 #[test]

@@ -228,7 +228,8 @@ impl<'t> Knowledge<'t> {
     /// Returns the time from which a node has to stand by its own response. In a system that is
     /// only eventually consistent, the node gets as much time as its peers.
     fn binding_from(&self, responded: u64, basis: Basis) -> KnownSince {
-        let is_delayed = self.timeline.run.promises.is_only_eventual();
+        // An ephemeral entry lives at its own node, as in Erlang, so nothing has to travel there.
+        let is_delayed = self.timeline.run.promises.is_only_eventual() && !self.propagation.drops_with_contact();
         KnownSince { at: if is_delayed { self.propagation.settled(responded) } else { responded }, basis }
     }
 

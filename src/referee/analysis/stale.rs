@@ -123,7 +123,9 @@ fn removal_of(timeline: &Timeline, group: &str, member: &str, read: &ClientOp) -
         .filter(|end| end.member == Some(member) && end.acked.is_some_and(|acked| acked < read.invoked))
         .filter(|end| {
             joins().all(|grant| {
-                grant.acked < end.span.from && (timeline.one_order() || grant.node == Some(end.node))
+                // A removal with a stale fencing token says nothing about the member's other joins.
+                let is_meant = !end.came_late || end.token() == Some(grant.token);
+                is_meant && grant.acked < end.span.from && (timeline.one_order() || grant.node == Some(end.node))
                     || grant.invoked > read.ended.unwrap_or(u64::MAX)
             })
         })
