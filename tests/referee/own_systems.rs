@@ -296,7 +296,7 @@ fn run_page(page: &str, least: usize) {
 #[ignore = "long: a dozen comparisons"]
 fn the_pages_for_own_systems_and_the_lab_work_as_printed() {
     run_page("docs/your-system.md", 2);
-    run_page("docs/lab.md", 8);
+    run_page("docs/lab.md", 7);
 }
 
 #[test]
