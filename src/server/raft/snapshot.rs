@@ -11,6 +11,7 @@
 //! reading an older one. That peer then begins again with the current snapshot.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -36,6 +37,12 @@ const PIECE: &[u8] = b"S";
 /// A piece is stored in rows of this length, since sled keeps some thousand rows in memory.
 const ROW_LEN: usize = 4 * 1024;
 const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
+/// The rows of a piece are inserted as empty placeholders this many pieces before they are filled.
+///
+/// sled splits a leaf at its seventeenth key and writes both halves again, and later moves them out
+/// of the segment that has become mostly garbage. Full rows would so be written nearly four times.
+/// With placeholders, a leaf is split while it is empty, and a row is written once.
+const PLACEHOLDER_PIECES: u32 = 2;
 
 /// The snapshots of one node: the current one, or none yet. Calls block the thread.
 pub struct SnapshotStore {
@@ -140,11 +147,26 @@ impl SnapshotDraft {
             return Err(io::Error::other(format!("a piece of {} bytes", piece.len())));
         }
         let disk = self.store.disk();
+        // A shorter piece is the last one.
+        if piece.len() == PIECE_LEN_MAX {
+            let ahead = self.pieces + PLACEHOLDER_PIECES;
+            row_keys(self.id, ahead..ahead + 1).try_for_each(|key| disk.insert(&key, Vec::new()))?;
+        }
         for (row, bytes) in (0..).zip(piece.chunks(ROW_LEN)) {
             disk.insert(&key(self.id, self.pieces, row), bytes.to_vec())?;
         }
         self.crc = crc32c::crc32c_append(self.crc, piece);
         self.pieces += 1;
+        Ok(())
+    }
+
+    /// Removes the placeholders that the last piece has left empty, and those after it.
+    fn remove_placeholders(&self, disk: &SledDatabase) -> io::Result<()> {
+        for key in row_keys(self.id, self.pieces.saturating_sub(1)..self.pieces + PLACEHOLDER_PIECES) {
+            if disk.get(&key)?.is_some_and(|row| row.is_empty()) {
+                disk.remove(&key)?;
+            }
+        }
         Ok(())
     }
 
@@ -161,7 +183,8 @@ impl Drop for SnapshotDraft {
         if !self.published.load(Ordering::Relaxed) {
             // The next writer deletes the pieces: this thread may be one that must not wait for the
             // disk.
-            let given_up = SnapshotRecord { id: self.id, pieces: self.pieces, ..SnapshotRecord::default() };
+            let pieces = self.pieces + PLACEHOLDER_PIECES;
+            let given_up = SnapshotRecord { id: self.id, pieces, ..SnapshotRecord::default() };
             self.store.garbage().push(Arc::new(given_up));
         }
     }
@@ -263,8 +286,7 @@ impl SnapshotStore {
     fn delete_garbage_if(&self, may_go: impl Fn(&Arc<SnapshotRecord>) -> bool) -> io::Result<()> {
         let deleted = Vec::from_iter(self.garbage().extract_if(.., |record| may_go(record)));
         for record in deleted {
-            let mut rows = (0..record.pieces).flat_map(|piece| (0..ROWS_MAX).map(move |row| (piece, row)));
-            rows.try_for_each(|(piece, row)| self.disk().remove(&key(record.id, piece, row)))?;
+            row_keys(record.id, 0..record.pieces).try_for_each(|key| self.disk().remove(&key))?;
         }
         Ok(())
     }
@@ -315,6 +337,7 @@ impl SnapshotStore {
         if let Some(current) = self.record().filter(|current| current.meta.last_log_id > meta.last_log_id) {
             return Ok(current);
         }
+        draft.remove_placeholders(&disk)?;
         disk.commit()?;
         let record = SnapshotRecord { id: draft.id, meta: meta.clone(), pieces: draft.pieces, crc: draft.crc };
         let mut bytes = postcard::to_extend(&record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
@@ -376,6 +399,11 @@ fn key(id: u64, piece: u32, row: u8) -> [u8; 14] {
     key[9..13].copy_from_slice(&piece.to_be_bytes());
     key[13] = row;
     key
+}
+
+/// Returns the keys of all rows that these pieces may have.
+fn row_keys(id: u64, pieces: Range<u32>) -> impl Iterator<Item = [u8; 14]> {
+    pieces.flat_map(move |piece| (0..ROWS_MAX).map(move |row| key(id, piece, row)))
 }
 
 fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {

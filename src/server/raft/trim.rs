@@ -25,8 +25,9 @@ const PURGE_POLL_PERIOD: Duration = Duration::from_millis(20);
 const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// Bytes of log after which a snapshot is due. A restart applies this much in about a second.
 const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
-/// A snapshot may be this many times as long as the log since the last one.
-const SNAPSHOT_SHARE: u64 = 4;
+/// A snapshot may be this many times as long as the log since the last one. With a higher value,
+/// a restart applies less log, but snapshots of a large table dominate the bytes that are written.
+const SNAPSHOT_SHARE: u64 = 2;
 
 /// Decides which followers get a snapshot in place of the log.
 ///

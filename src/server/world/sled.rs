@@ -18,13 +18,12 @@ pub const SEGMENT_LEN: usize = 1024 * 1024;
 const CACHE_LEN: u64 = 4 * 1024 * 1024;
 /// Reads that follow each use of a key, see [`let_evict`].
 const EVICTING_READS: usize = 8;
-/// The relative numbers of bytes that sled writes for a change. They depend on the page that has
-/// the key more than on the new value, because sled rewrites whole pages.
-const INSERT_WEIGHT: u32 = 3;
-const REMOVE_WEIGHT: u32 = 1;
-/// The weight at which changes wait for the disk: about two segments of the log, or one segment of
-/// the snapshots, whose values are half as long.
-const UNFLUSHED_WEIGHT_MAX: u32 = 48 * INSERT_WEIGHT;
+/// A change weighs one for each so many bytes of its value, and one more because sled may rewrite
+/// the page that has the key.
+const BYTES_PER_WEIGHT: usize = 4 * 1024;
+/// The weight at which changes wait for the disk. It is that of 48 full rows of the log, which
+/// become about two segments.
+const UNFLUSHED_WEIGHT_MAX: usize = 144;
 /// Time after which a locked database counts as another process's.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The file with sled's settings. sled writes it when it is missing, and never syncs it.
@@ -44,7 +43,7 @@ struct SledTree {
     tree: sled::Tree,
     db: sled::Db,
     /// The weight of the changes since the last flush.
-    unflushed: Cell<u32>,
+    unflushed: Cell<usize>,
 }
 
 pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
@@ -90,7 +89,7 @@ impl Database for SledTree {
     }
 
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
-        let weight = if value.is_some() { INSERT_WEIGHT } else { REMOVE_WEIGHT };
+        let weight = 1 + value.as_ref().map_or(0, Vec::len).div_ceil(BYTES_PER_WEIGHT);
         if self.unflushed.get() + weight > UNFLUSHED_WEIGHT_MAX {
             self.flush()?;
         }

@@ -100,6 +100,26 @@ fn a_snapshot_that_has_arrived_replaces_the_current_one_and_leaves_nothing_of_it
     assert_eq!(stored_pieces(data.path()), pieces(&arrived).len());
 }
 
+/// Without the placeholders, sled writes each row nearly four times.
+#[test]
+fn the_rows_of_a_snapshot_are_written_about_once() {
+    if !in_own_process("raft::snapshots::the_rows_of_a_snapshot_are_written_about_once") {
+        return;
+    }
+    let written_by_process = || {
+        let counters = std::fs::read_to_string("/proc/self/io").unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
+    };
+    let data = directory();
+    let store = open(data.path());
+
+    let before = written_by_process();
+    store.build(&meta(5), &content(4_000)).unwrap();
+    let factor = (written_by_process() - before) as f64 / store.size() as f64;
+    assert!((0.9..1.5).contains(&factor), "the snapshot was written {factor:.1} times");
+    close(store);
+}
+
 #[test]
 fn an_incomplete_snapshot_changes_nothing() {
     let data = directory();
