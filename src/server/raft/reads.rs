@@ -57,8 +57,9 @@ where
 pub struct Reads {
     /// Rounds for reads served here, which end when this node has applied the index.
     served: Rounds<()>,
-    /// Rounds that only confirm the index, for peers and for keep-alives.
-    indexes: Rounds<ReadIndex>,
+    /// Rounds that only confirm the index, while this node leads. Its own reads, those of its peers
+    /// and keep-alives all share these rounds, because each one costs a message to every follower.
+    indexes: Arc<Rounds<ReadIndex>>,
     leadership: Arc<Leadership>,
 }
 
@@ -76,11 +77,13 @@ pub struct ReadContext {
 impl Reads {
     pub fn new(sources: ReadContext) -> Self {
         let (leadership, leading) = (sources.leadership.clone(), sources.clone());
-        let indexes = rounds(move || {
+        let indexes = Arc::new(rounds(move || {
             let leading = leading.clone();
             async move { leading.leaders_index().await }
-        });
-        Self { served: rounds(move || sources.clone().serve()), indexes, leadership }
+        }));
+        let shared_indexes = indexes.clone();
+        let served = rounds(move || sources.clone().serve(shared_indexes.clone()));
+        Self { served, indexes, leadership }
     }
 
     /// Returns once this node's state is as new as this call.
@@ -98,10 +101,10 @@ impl Reads {
 }
 
 impl ReadContext {
-    async fn serve(self) -> Result<(), FailureReason> {
+    async fn serve(self, indexes: Arc<Rounds<ReadIndex>>) -> Result<(), FailureReason> {
         let leadership = self.leadership.current();
         let index = match leadership.0 {
-            KnownLeader::ThisNode => self.leaders_index().await?.index,
+            KnownLeader::ThisNode => indexes.call(()).await??.index,
             KnownLeader::Other(leader) => {
                 let asking = self.forwarder.ask(
                     leader,
