@@ -1,12 +1,12 @@
 //! The `quorate` command.
 
+mod allocator;
 mod cli;
 
 use std::process::ExitCode;
 
-/// The system's takes twice as long for the blocks of the replicated table.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 /// Makes a static program look names up in `/etc/hosts` and DNS, which it has built in. For any
 /// other source, glibc would load libraries of the machine, which may be of another version.

@@ -283,10 +283,15 @@ impl FromStr for Meta {
         if text == Self::EMPTY {
             return Ok(Self::empty());
         }
-        if !text.trim_start().starts_with('{') || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() {
-            return Err(IdentError::Malformed { what, why: "has to be a JSON object" });
+        let not_an_object = IdentError::Malformed { what, why: "has to be a JSON object" };
+        if !text.trim_start().starts_with('{') {
+            return Err(not_an_object);
         }
-        Ok(Self::committed(&portable_json(what, text)?))
+        match portable_json(what, text) {
+            Ok(compact) => Ok(Self::committed(&compact)),
+            Err(_) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() => Err(not_an_object),
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -7,6 +7,8 @@
 //! | a run and the number of its next event | the `id` of an event | resume at that process |
 //! | one of the first two, `~`, and the third | an answer | do both |
 
+use std::fmt::Write;
+
 use quorate_api::{Mode, Revision, Token};
 
 use super::crdt::entries;
@@ -15,6 +17,8 @@ use super::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
 /// The longest version vector in a revision: a longer header does not pass every proxy.
 const TEXT_LEN_MAX: usize = 8 * 1024;
+/// The length that the revision of a response does not exceed in a small cluster.
+const TEXT_LEN_USUAL: usize = 128;
 
 /// The place before one event of one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +71,9 @@ pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
     if map.grants.is_stale() {
         return applied;
     }
-    Revision::Ap(format!("{applied}~{}", position.as_id()).into())
+    let mut text = String::with_capacity(TEXT_LEN_USUAL);
+    write!(text, "{applied}~{}", position.as_id()).expect("writing to a string cannot fail");
+    Revision::Ap(text.into())
 }
 
 #[cfg(test)]

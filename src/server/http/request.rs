@@ -55,7 +55,8 @@ impl<'a> HttpRequest<'a> {
     /// Routers decode a broken escape as plain text, and two URLs would name one key.
     pub fn quoted_segment(&self, param: &Param) -> Option<&'a str> {
         let is_wanted = |part: &str| part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name);
-        let mut segments = self.template.split('/').zip(self.head.uri.path().split('/'));
+        // Both paths have equally many segments, and the parameters are near the end.
+        let mut segments = self.template.rsplit('/').zip(self.head.uri.path().rsplit('/'));
         segments.find(|(part, _)| is_wanted(part)).map(|(_, segment)| segment)
     }
 

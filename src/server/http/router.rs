@@ -107,10 +107,14 @@ impl HttpApi {
     }
 
     /// Answers a request that has come over a connection, or else from within the process.
-    pub(super) async fn answer_from(&self, request: Request<Body>, from: Option<RequestSource<'_>>) -> Response<Body> {
+    pub(super) fn answer_from(
+        &self,
+        request: Request<Body>,
+        from: Option<RequestSource<'_>>,
+    ) -> impl Future<Output = Response<Body>> {
         let path = self.router.at(request.uri().path()).ok().map(|found| found.value);
         let endpoint = path.map_or(&*self.no_route, |path| path.find(request.method()));
-        endpoint.answer(request, from).await
+        endpoint.answer(request, from)
     }
 
     pub(super) fn connections(&self) -> Arc<OpenConnections> {

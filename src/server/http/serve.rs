@@ -11,6 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::body::{Body, HttpBody};
 use axum::http::{Request, Response, StatusCode};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -164,10 +165,16 @@ async fn serve_stream(
         HttpConnection { from, api: &api, options: &options, buffers: &buffers, has_request: AtomicBool::new(false) };
     let mut is_cut_off = {
         let serving = pin!(connection.serve(&buffers.socket, stopping.clone()));
+        let cut_off = pin!(async {
+            tokio::select! {
+                biased;
+                () = ticket.evicted() => {}
+                () = until_cut_off(&buffers.socket, &buffers.stream) => {}
+            }
+        });
         tokio::select! {
             biased;
-            () = ticket.evicted() => true,
-            () = until_cut_off(&buffers.socket, &buffers.stream) => true,
+            () = poll_when_woken(cut_off) => true,
             // After a write has timed out, only a reset frees the kernel's buffer.
             () = buffers.charge_during(serving, &ticket, &api.connections) => buffers.socket.is_blocked(),
             () = connection.until_first_request_is_late() => false,
@@ -184,6 +191,12 @@ async fn serve_stream(
     if is_cut_off {
         buffers.socket.reset();
     }
+}
+
+/// Waits for a rare event. `select!` polls all its branches two or three times for each request,
+/// and such a poll takes locks. `FuturesUnordered` polls a future only after it has been woken.
+async fn poll_when_woken(event: impl Future<Output = ()>) {
+    FuturesUnordered::from_iter([event]).next().await;
 }
 
 /// Returns when the connection's stream is evicted, its token is revoked, or its reader is gone.
@@ -282,11 +295,11 @@ impl HttpConnection<'_> {
             .half_close(true);
         let served = {
             let mut connection = pin!(server.serve_connection(TokioIo::new(&mut stream), service));
-            let stopped = async { drop(stopping.wait_for(|stop| *stop).await) };
+            let stopped = pin!(async { drop(stopping.wait_for(|stop| *stop).await) });
             tokio::select! {
                 biased;
                 served = &mut connection => served,
-                () = stopped => {
+                () = poll_when_woken(stopped) => {
                     connection.as_mut().graceful_shutdown();
                     connection.await
                 }

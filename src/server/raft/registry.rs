@@ -1,5 +1,8 @@
 //! The `cp` registry as its callers see it: every call goes to the node that can answer it, and
 //! every failure says what is known of the command (protocol C3).
+//!
+//! The futures of rare paths are boxed. A future has room for all of its paths, and each request
+//! allocates and copies that room.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,7 +123,6 @@ impl RaftRegistry {
             self.disk.wait_to_append().await;
             permit
         };
-        // Boxed, because this path is rare and would make the future of every request larger.
         let waiting = Box::pin(async {
             tokio::select! {
                 biased;
@@ -238,7 +240,7 @@ impl RaftRegistry {
             if Instant::now() >= retry_until {
                 return Err(FailureReason::NoLeader);
             }
-            self.leadership.wait(target, retry_until).await;
+            Box::pin(self.leadership.wait(target, retry_until)).await;
         }
     }
 
@@ -378,7 +380,7 @@ impl Registry for RaftRegistry {
         if let Some(lease) = revoked
             && (value == Outcome::Ended(EndTime::Before) || matches!(step, Step::Revoke { .. }))
         {
-            revision = self.wait_until_released(&lease, revision, call).await?;
+            revision = Box::pin(self.wait_until_released(&lease, revision, call)).await?;
         }
         let revision = Revision::Cp(revision);
         Ok(Reply { value, revision, provenance: Provenance::default() })
@@ -388,7 +390,7 @@ impl Registry for RaftRegistry {
         let lease_left_ms = match &query {
             // Only the leader knows how much time is left.
             Query::Lease { lease, .. } if call.consistency != Consistency::Stale => {
-                self.lease_time_left(lease, call).await?
+                Box::pin(self.lease_time_left(lease, call)).await?
             }
             _ => None,
         };
@@ -413,7 +415,7 @@ impl Registry for RaftRegistry {
             }
         }
         if let Some(position) = &call.min_revision {
-            self.wait_for_revision(position, call.deadline).await.map_err(QueryFailure)?;
+            Box::pin(self.wait_for_revision(position, call.deadline)).await.map_err(QueryFailure)?;
         }
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());
@@ -544,7 +546,7 @@ impl RaftRegistry {
             if Instant::now() >= retry_until {
                 break FailureReason::NoLeader;
             }
-            self.leadership.wait(target, until).await;
+            Box::pin(self.leadership.wait(target, until)).await;
         };
         Err(if was_lost { Unknown(reason) } else { NotApplied(reason) })
     }
@@ -605,16 +607,18 @@ impl RaftRegistry {
             }
             ForwardRequest::TransferLead { to } => {
                 let change = MembershipChange::Lead { node: to };
-                self.make_change(change, deadline).await.map(ForwardReply::LeadDecided)
+                Box::pin(self.make_change(change, deadline)).await.map(ForwardReply::LeadDecided)
             }
             ForwardRequest::ReadIndex => {
                 let read = timeout_at(deadline, self.reads.leaders_index()).await;
                 let read = read.unwrap_or(Err(FailureReason::Timeout));
                 read.map(|read| ForwardReply::Index(read.index)).map_err(CommandFailure::NotApplied)
             }
-            ForwardRequest::KeepAlive(keep) => until_deadline(deadline, self.keep_alives.call((keep, deadline))).await,
+            ForwardRequest::KeepAlive(keep) => {
+                Box::pin(until_deadline(deadline, self.keep_alives.call((keep, deadline)))).await
+            }
             ForwardRequest::Lease(lease) => {
-                let left = timeout_at(deadline, self.renewer.time_left(&lease)).await;
+                let left = Box::pin(timeout_at(deadline, self.renewer.time_left(&lease))).await;
                 left.unwrap_or(Err(CommandFailure::NotApplied(FailureReason::Timeout)))
             }
         }

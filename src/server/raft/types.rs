@@ -14,6 +14,8 @@ use crate::raft::step::{CommandResult, Step};
 
 /// Longest encoded step. A batch from the longest request body (1 MiB) always fits.
 pub const STEP_LEN_MAX: usize = 2 * 1024 * 1024;
+/// The length that most steps with one command do not exceed.
+const STEP_LEN_USUAL: usize = 128;
 
 /// Limit of commands from different callers in one log entry, by their
 /// [`weight`](Proposal::weight): a thousand, or 256 KiB.
@@ -56,7 +58,9 @@ pub struct Proposal(Bytes);
 impl Proposal {
     /// Encodes a step, or returns none if it is longer than [`STEP_LEN_MAX`].
     pub fn encode(step: &Step) -> Option<Self> {
-        let bytes = postcard::to_extend(step, vec![STEP_VERSION]).expect("a step has nothing that cannot be encoded");
+        let mut bytes = Vec::with_capacity(STEP_LEN_USUAL);
+        bytes.push(STEP_VERSION);
+        let bytes = postcard::to_extend(step, bytes).expect("a step has nothing that cannot be encoded");
         (bytes.len() <= STEP_LEN_MAX).then(|| Self(bytes.into()))
     }
 

@@ -36,7 +36,9 @@ enum Node {
 struct Branch {
     /// One row for each child, without a value. The key is not after the keys of the child, and
     /// after those of the children before it. The first key is not used.
-    keys: Vec<u8>,
+    ///
+    /// Every write copies the branches above its row, but few writes change their keys.
+    keys: Arc<[u8]>,
     children: Vec<Node>,
 }
 
@@ -133,14 +135,14 @@ impl Node {
     fn above(children: Vec<Node>) -> Self {
         let mut keys = Vec::new();
         children.iter().for_each(|child| append(&mut keys, child.first_key(), &[]));
-        Node::Branch(Arc::new(Branch { keys, children }))
+        Node::Branch(Arc::new(Branch { keys: keys.into(), children }))
     }
 
     /// Returns a key that is not after any key of this node, which was just divided.
     fn first_key(&self) -> &[u8] {
         let keys = match self {
             Node::Block(rows) => rows,
-            Node::Branch(branch) => &branch.keys[..],
+            Node::Branch(branch) => &branch.keys,
         };
         RowIter(keys).next().map_or(&[], |(key, _)| key)
     }
@@ -167,7 +169,7 @@ impl Node {
         let head = head(key, value);
         let parts = [before, &head[..], key, value, after];
         if parts.iter().map(|part| part.len()).sum::<usize>() <= BLOCK_LEN_MAX || before.len() + after.len() == 0 {
-            *block = parts.concat().into();
+            *block = join(&parts);
             return None;
         }
         let whole = parts.concat();
@@ -186,7 +188,7 @@ impl Node {
                 let (before, after) = split(block, key);
                 let mut rest = RowIter(after);
                 rest.next();
-                *block = [before, rest.0].concat().into();
+                *block = join(&[before, rest.0]);
             }
         }
     }
@@ -206,17 +208,19 @@ impl Branch {
     fn insert(&mut self, key: &[u8], value: &[u8], previous: &mut Option<Vec<u8>>) -> Option<Node> {
         let at = self.child_of(key) + 1;
         let new = self.children[at - 1].insert(key, value, previous)?;
-        let later = self.keys.split_off(self.key_at(at));
-        append(&mut self.keys, new.first_key(), &[]);
-        self.keys.extend(later);
+        let (before, after) = self.keys.split_at(self.key_at(at));
+        self.keys = join(&[before, &head(new.first_key(), &[]), new.first_key(), after]);
         self.children.insert(at, new);
         let len = self.children.len();
         if len <= CHILDREN_MAX {
             return None;
         }
         let middle = if at + 1 == len { at } else { len / 2 };
-        let keys = self.keys.split_off(self.key_at(middle));
-        Some(Node::Branch(Arc::new(Branch { keys, children: self.children.split_off(middle) })))
+        let (left_keys, right_keys) = self.keys.split_at(self.key_at(middle));
+        let right = Branch { keys: right_keys.into(), children: self.children.split_off(middle) };
+        self.keys = left_keys.into();
+        self.children.shrink_to_fit();
+        Some(Node::Branch(Arc::new(right)))
     }
 
     fn remove(&mut self, key: &[u8]) {
@@ -224,7 +228,7 @@ impl Branch {
         self.children[at].remove(key);
         if self.children[at].is_empty() {
             self.children.remove(at);
-            self.keys.drain(self.key_at(at)..self.key_at(at + 1));
+            self.keys = join(&[&self.keys[..self.key_at(at)], &self.keys[self.key_at(at + 1)..]]);
         }
     }
 }
@@ -328,6 +332,19 @@ fn head(key: &[u8], value: &[u8]) -> [u8; HEAD_LEN] {
 
 fn append(rows: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     [&head(key, value)[..], key, value].iter().for_each(|part| rows.extend_from_slice(part));
+}
+
+/// Joins parts into a block. A vector would cost a second allocation and a second copy.
+fn join(parts: &[&[u8]]) -> Arc<[u8]> {
+    let mut block = Arc::new_uninit_slice(parts.iter().map(|part| part.len()).sum());
+    let mut rest = Arc::get_mut(&mut block).expect("a new block is not shared");
+    for part in parts {
+        let (place, after) = rest.split_at_mut(part.len());
+        place.write_copy_of_slice(part);
+        rest = after;
+    }
+    // SAFETY: the block is as long as all parts together, so each of its bytes has been written.
+    unsafe { block.assume_init() }
 }
 
 /// Divides a block before the row with this key, or before the place for it.
