@@ -1,7 +1,9 @@
 //! Holds the source against the rules of this project: imports ([`layers`]), comments and sizes
-//! ([`style`]), and that the gate runs every test ([`gate`]).
+//! ([`style`]), that the gate runs every test ([`gate`]), and that users install the fast build
+//! ([`install`]).
 
 mod gate;
+mod install;
 mod layers;
 mod scripts;
 mod style;
