@@ -96,7 +96,8 @@ fn dead_links<'a>(dir: &Path, text: &'a str) -> Vec<&'a str> {
 fn links_between_pages_lead_somewhere() {
     let docs = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
     let docs = docs.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
-    let pages = docs.chain([root().join("README.md"), root().join("SECURITY.md")]).collect::<Vec<_>>();
+    let pages =
+        docs.chain(["README.md", "SECURITY.md", "benches/README.md"].map(|page| root().join(page))).collect::<Vec<_>>();
     assert!(pages.len() > 8, "{pages:?}");
     for page in pages {
         let text = std::fs::read_to_string(&page).unwrap();

@@ -1,5 +1,6 @@
 //! One connection of one caller. Every system gets the same calls, in its fastest protocol.
 
+use std::fmt::{self, Display};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, TE};
 use hyper::{Request, http::request};
 use hyper_util::rt::TokioIo;
-use quorate_api::Mode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::select;
@@ -19,11 +19,27 @@ use super::systems::Kind;
 use super::zookeeper::{JuteRequest, Session};
 
 const OWNER: &str = "10.0.0.5:4000";
-const ZOOKEEPER_TIMEOUT: Duration = Duration::from_secs(10);
+const ZOOKEEPER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most names that one call may register: etcd's default limit for a transaction.
 pub const BATCH_LEN_MAX: u64 = 128;
 
-/// A kind of call.
+/// A mode of Quorate. The other systems are treated like `cp`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Cp,
+    Ap,
+}
+
+impl Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Cp => "cp",
+            Self::Ap => "ap",
+        })
+    }
+}
+
+/// A kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// Create a name that does not exist.
@@ -88,6 +104,13 @@ impl Connection {
     }
 }
 
+/// Sends one HTTP request on a new connection, and parses the response.
+pub async fn fetch_json(node: SocketAddr, request: request::Builder, body: &str) -> anyhow::Result<serde_json::Value> {
+    let (mut sender, driver) = http1::handshake(TokioIo::new(TcpStream::connect(node).await?)).await?;
+    let response = driven(driver, ask_http(&mut sender, request, body.to_owned(), 200)).await?;
+    Ok(serde_json::from_str(&response)?)
+}
+
 /// Opens a watch of one name at a Quorate node.
 pub async fn watch(node: SocketAddr, name: &str) -> anyhow::Result<TcpStream> {
     let mut stream = TcpStream::connect(node).await?;
@@ -101,10 +124,10 @@ pub async fn watch(node: SocketAddr, name: &str) -> anyhow::Result<TcpStream> {
 
 /// Polls the connection until the answer arrives. A separate task would cost two more wake-ups per
 /// call.
-async fn driven<E>(
+async fn driven<T, E>(
     connection: impl Future<Output = Result<(), E>>,
-    answer: impl Future<Output = anyhow::Result<()>>,
-) -> anyhow::Result<()> {
+    answer: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     select! {
         biased;
         answer = answer => answer,
@@ -126,7 +149,7 @@ async fn http(sender: &mut http1::SendRequest<Full<Bytes>>, mode: Mode, work: Wo
 async fn http_batch(sender: &mut http1::SendRequest<Full<Bytes>>, mode: Mode, names: &[String]) -> anyhow::Result<()> {
     let command = |name| format!("{{\"register\":{{\"name\":\"{name}\",\"owner\":\"{OWNER}\"}}}}");
     let body = format!("{{\"commands\":[{}]}}", names.iter().map(command).collect::<Vec<_>>().join(","));
-    let answer = ask_http(sender, Request::post(format!("/v1/{mode}/batch")), body, 200).await?;
+    let answer = ask_http(sender, Request::post(format!("/v1/{mode}/batch?timeout_ms=30000")), body, 200).await?;
     let registered = answer.matches("\"status\":201").count();
     ensure!(registered == names.len(), "{registered} of {} names were registered", names.len());
     Ok(())

@@ -1,25 +1,28 @@
 //! One watcher of a prefix, on a connection of its own. A thousand watchers share the processors
-//! with the nodes, so a watcher reads a raw socket and parses no event: it only looks for names.
+//! with the nodes, so a watcher reads a raw socket and parses no event: it only looks for names
+//! and for `resync`.
 
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail, ensure};
 use bytes::{Buf, BytesMut};
-use quorate_api::Mode;
+use memchr::memmem::Finder;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::connection::{KEY, field};
+use super::connection::{KEY, Mode, field};
 use super::systems::Kind;
 
-/// The start of every watched name. Its first letter occurs only once, so a search never has to go
-/// back.
+/// The start of every watched name.
 pub const PREFIX: &str = "watched-";
 /// The number of digits that follow the prefix.
 pub const DIGITS: usize = 8;
 /// The first key after all keys with the prefix.
 const PREFIX_END: &str = "watched.";
-const READ_BYTES: usize = 16 * 1024;
+const NAME_LEN: usize = PREFIX.len() + DIGITS;
+const RESYNC: &str = "event: resync\n";
+const _: () = assert!(RESYNC.len() <= NAME_LEN);
+const READ_BYTES: usize = 64 * 1024;
 
 /// Frame types, flags and limits of HTTP/2 (RFC 9113).
 const DATA: u8 = 0;
@@ -38,39 +41,61 @@ const WINDOW: u32 = 1 << 30;
 const CREATE_REQUEST: u8 = 1;
 const RANGE_END: u8 = 2;
 
+/// What a watcher has received.
+pub enum Update {
+    /// The numbers of names that exist.
+    Names(Vec<usize>),
+    /// The server has skipped changes. The whole state follows.
+    Resync,
+}
+
 /// An open watch: server-sent events from Quorate, or a gRPC stream from etcd.
 pub struct EventStream {
     kind: Kind,
+    mode: Mode,
+    node: SocketAddr,
     socket: TcpStream,
     /// The bytes of a chunk or frame that is not complete yet.
     received: BytesMut,
-    search: NameSearch,
+    search: Search,
 }
 
 impl EventStream {
-    /// Opens a watch, and waits until the node has confirmed it. etcd ignores `mode`.
+    /// Opens a watch, and waits until the node has confirmed it. A watch of Quorate begins with the
+    /// present state. etcd ignores `mode`.
     pub async fn open(kind: Kind, mode: Mode, node: SocketAddr) -> anyhow::Result<Self> {
         let socket = TcpStream::connect(node).await?;
-        let mut stream = Self { kind, socket, received: BytesMut::new(), search: NameSearch::default() };
+        let mut stream = Self { kind, mode, node, socket, received: BytesMut::new(), search: Search::new() };
         if kind == Kind::Etcd {
             stream.socket.write_all(&etcd_request()).await?;
         } else {
-            let request = format!("GET /v1/{mode}/watch?name_prefix={PREFIX} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+            let path = format!("/v1/{mode}/watch?name_prefix={PREFIX}&initial=true&timeout_ms=30000");
+            let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
             stream.socket.write_all(request.as_bytes()).await?;
             stream.read_http_head().await?;
         }
-        // Both systems send something at once: `retry`, or `created`.
-        while !stream.search_received(|_| ())? {
+        // Both systems send something immediately: `retry`, or `created`.
+        while !stream.search_received()? {
             stream.read().await?;
         }
         Ok(stream)
     }
 
-    /// Waits for more bytes, and appends the number of each name in them.
-    pub async fn receive(&mut self, numbers: &mut Vec<usize>) -> anyhow::Result<()> {
-        self.read().await?;
-        self.search_received(|number| numbers.push(number))?;
-        Ok(())
+    /// Waits for the next update. After `resync` it opens a new watch, as the API prescribes.
+    pub async fn receive(&mut self) -> anyhow::Result<Update> {
+        loop {
+            if !self.search.numbers.is_empty() {
+                return Ok(Update::Names(std::mem::take(&mut self.search.numbers)));
+            }
+            if self.search.found_resync {
+                // The server may already have closed the old connection.
+                let _ = self.socket.shutdown().await;
+                *self = Self::open(self.kind, self.mode, self.node).await?;
+                return Ok(Update::Resync);
+            }
+            self.read().await?;
+            self.search_received()?;
+        }
     }
 
     async fn read(&mut self) -> anyhow::Result<()> {
@@ -91,41 +116,52 @@ impl EventStream {
     }
 
     /// Searches and drops all complete chunks or frames. Returns whether any of them had data.
-    fn search_received(&mut self, mut found: impl FnMut(usize)) -> anyhow::Result<bool> {
+    fn search_received(&mut self) -> anyhow::Result<bool> {
         let first = if self.kind == Kind::Etcd { first_frame } else { first_chunk };
         let mut had_data = false;
-        while let Some((data, len)) = first(&self.received)? {
+        while !self.search.found_resync
+            && let Some((data, len)) = first(&self.received)?
+        {
             had_data |= !data.is_empty();
-            self.search.feed(data, &mut found);
+            self.search.feed(data)?;
             self.received.advance(len);
         }
         Ok(had_data)
     }
 }
 
-/// A search for watched names. It keeps its place, because a frame may end inside a name.
-#[derive(Default)]
-struct NameSearch {
-    matched_len: usize,
-    number: usize,
+/// A search for watched names and for `resync`.
+struct Search {
+    prefix: Finder<'static>,
+    resync: Finder<'static>,
+    /// The end of the data so far, because a frame may end inside a name. It is shorter than a
+    /// name, so that no name is found twice.
+    tail: Vec<u8>,
+    numbers: Vec<usize>,
+    found_resync: bool,
 }
 
-impl NameSearch {
-    fn feed(&mut self, data: &[u8], mut found: impl FnMut(usize)) {
-        let prefix = PREFIX.as_bytes();
-        for &byte in data {
-            match prefix.get(self.matched_len) {
-                Some(&expected) if byte == expected => self.matched_len += 1,
-                None if byte.is_ascii_digit() => {
-                    self.matched_len += 1;
-                    self.number = self.number * 10 + usize::from(byte - b'0');
-                    if self.matched_len == prefix.len() + DIGITS {
-                        found(std::mem::take(self).number);
-                    }
-                }
-                _ => *self = Self { matched_len: usize::from(byte == prefix[0]), number: 0 },
+impl Search {
+    fn new() -> Self {
+        Self {
+            prefix: Finder::new(PREFIX),
+            resync: Finder::new(RESYNC),
+            tail: Vec::new(),
+            numbers: Vec::new(),
+            found_resync: false,
+        }
+    }
+
+    fn feed(&mut self, data: &[u8]) -> anyhow::Result<()> {
+        let text = [&self.tail, data].concat();
+        for start in self.prefix.find_iter(&text) {
+            if let Some(digits) = text.get(start + PREFIX.len()..start + NAME_LEN) {
+                self.numbers.push(str::from_utf8(digits)?.parse()?);
             }
         }
+        self.found_resync |= self.resync.find(&text).is_some();
+        self.tail = text[text.len().saturating_sub(NAME_LEN - 1)..].to_vec();
+        Ok(())
     }
 }
 

@@ -1,49 +1,34 @@
-//! The baseline that no system can beat: bare axum, plus an append with fdatasync before a `cp`
-//! write is acknowledged. One process, no replication.
+//! The cost of HTTP alone: one bare hyper server, which stores and replicates nothing.
 
-use std::fs::File;
-use std::io::Write;
 use std::net::SocketAddr;
-use std::sync::mpsc::{Receiver, channel};
-use std::thread;
 
-use axum::Router;
-use axum::body::Bytes;
-use axum::extract::Path;
-use axum::http::StatusCode;
-use axum::routing::get;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
 
-/// An answer as long as those of a real registry.
+/// A response that is as long as those of a real registry.
 const ENTRY: &str = r#"{"name":"service-0000000000000000","owner":"10.0.0.5:4000","meta":{},"lease":null,"token":"1","revision":"1","node":1,"registered_at":"2026-12-17T11:17:04.102Z"}"#;
 
-/// Bytes to append, and the caller that waits until they are durable.
-type Append = (Vec<u8>, oneshot::Sender<()>);
-
 pub async fn serve(at: SocketAddr) -> anyhow::Result<()> {
-    let file = tempfile::tempfile_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let (writes, waiting) = channel::<Append>();
-    thread::spawn(move || append(file, &waiting));
-    let register = async move |Path(name): Path<String>, body: Bytes| {
-        let (done, durable) = oneshot::channel();
-        let _ = writes.send(([name.as_bytes(), &body].concat(), done));
-        durable.await.map_or((StatusCode::INTERNAL_SERVER_ERROR, ""), |()| (StatusCode::CREATED, ENTRY))
-    };
-    let accept = async |_: Bytes| (StatusCode::CREATED, ENTRY);
-    let app = Router::new()
-        .route("/v1/cp/names/{name}", get(async || ENTRY).put(register))
-        .route("/v1/ap/names/{name}", get(async || ENTRY).put(accept));
-    Ok(axum::serve(TcpListener::bind(at).await?, app).await?)
+    let listener = TcpListener::bind(at).await?;
+    loop {
+        let (stream, _) = listener.accept().await?;
+        stream.set_nodelay(true)?;
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(respond)));
+    }
 }
 
-/// Group commit: syncs all waiting appends at once.
-fn append(mut file: File, waiting: &Receiver<Append>) {
-    while let Ok(first) = waiting.recv() {
-        let (bytes, done): (Vec<_>, Vec<_>) = [first].into_iter().chain(waiting.try_iter()).unzip();
-        file.write_all(&bytes.concat()).and_then(|()| file.sync_data()).expect("the disk takes it");
-        for done in done {
-            let _ = done.send(());
-        }
+async fn respond(request: Request<Incoming>) -> hyper::Result<Response<Full<Bytes>>> {
+    let mut response = Response::new(Full::from(ENTRY));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    if request.method() == Method::PUT {
+        request.into_body().collect().await?;
+        *response.status_mut() = StatusCode::CREATED;
     }
+    Ok(response)
 }

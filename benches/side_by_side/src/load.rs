@@ -1,4 +1,4 @@
-//! Closed-loop load: each caller sends one call at a time. Measures what that costs the nodes.
+//! Closed-loop load: each client sends one call at a time. Measures what that costs the nodes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -6,46 +6,33 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate_api::Mode;
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::connection::{BATCH_LEN_MAX, Connection, Work};
-use super::report::{MEDIAN, MEMORY, PER_SECOND, PROCESSOR_TIME, Value};
+use super::report::{Metric, Value};
 use super::systems::{Cluster, Kind};
 
 /// The time between the first call and the measurement.
 pub const WARM_UP: Duration = Duration::from_millis(500);
-/// The time in which three JVMs on two cores compile ZooKeeper's hot code.
-const JVM_WARM_UP: Duration = Duration::from_secs(45);
 /// The number of connections that fill a cluster.
 const FILLERS: usize = 16;
 
-/// Callers, each with its own connection.
+/// Clients, each with its own connection.
 #[derive(Clone, Copy)]
 pub struct Load {
-    /// The calls that each caller makes, in a cycle.
+    /// The calls that each client makes, in a cycle.
     pub works: &'static [Work],
-    pub callers: usize,
+    pub clients: usize,
     /// The number of names that were filled in. Lookups ask for these.
     pub names: u64,
     pub time: Duration,
-    pub mode: Mode,
-    /// The callers use at most this many nodes.
-    pub nodes_max: usize,
 }
 
-impl Load {
-    /// Returns a load on `cp` at all nodes.
-    pub fn new(works: &'static [Work], callers: usize, names: u64, time: Duration) -> Self {
-        Self { works, callers, names, time, mode: Mode::Cp, nodes_max: usize::MAX }
-    }
-}
-
-/// The calls of one caller that ended after the warm-up.
+/// The calls of one client that ended after the warm-up.
 #[derive(Default)]
 struct Calls {
-    /// The latency of every call, including failed ones: the caller waited for those too.
+    /// The latency of every call, including failed ones: the client waited for those too.
     took: Vec<Duration>,
     errors: Vec<anyhow::Error>,
 }
@@ -55,30 +42,13 @@ pub fn name(number: u64) -> String {
     format!("service-{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Registers the names with these numbers, and warms the cluster up.
-pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
-    fill(cluster, Mode::Cp, numbers.clone()).await?;
-    match cluster.kind {
-        // Large transactions grow a buffer that etcd 3.4 then copies for every call.
-        Kind::Etcd => cluster.restart_all().await,
-        Kind::ZooKeeper if numbers.start == 0 => {
-            let works = &[Work::Register, Work::Lookup, Work::Unregister];
-            // Light load takes different code paths than heavy load.
-            for callers in [64, 16, 1] {
-                run(cluster, Load::new(works, callers, numbers.end, JVM_WARM_UP / 3)).await?;
-            }
-            Ok(())
-        }
-        Kind::ZooKeeper | Kind::Quorate | Kind::Floor => Ok(()),
-    }
-}
-
 /// Registers the names with these numbers in batches.
-pub async fn fill(cluster: &Cluster, mode: Mode, numbers: Range<u64>) -> anyhow::Result<()> {
+pub async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
     // The floor answers a lookup of any name.
     if cluster.kind == Kind::Floor {
         return Ok(());
     }
+    let mode = cluster.mode;
     let next = Arc::new(AtomicU64::new(numbers.start));
     let mut filling = JoinSet::new();
     for node in cluster.nodes.iter().cycle().take(FILLERS) {
@@ -95,16 +65,24 @@ pub async fn fill(cluster: &Cluster, mode: Mode, numbers: Range<u64>) -> anyhow:
             }
         });
     }
-    filling.join_all().await.into_iter().collect()
+    filling.join_all().await.into_iter().collect::<anyhow::Result<()>>()?;
+
+    // Followers may still be applying the names.
+    cluster.wait_until_idle().await?;
+    if cluster.kind == Kind::Etcd {
+        // Large transactions grow a buffer that etcd 3.4 then copies for every request.
+        cluster.restart_all().await?;
+    }
+    Ok(())
 }
 
 /// Runs the load and returns the measurements.
 pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
-    let nodes = &cluster.nodes[..load.nodes_max.min(cluster.nodes.len())];
-    // With fewer callers than nodes, callers rotate between nodes, because the leader is random.
-    let nodes_each = nodes.len().div_ceil(load.callers);
+    let nodes = &cluster.nodes;
+    // With fewer clients than nodes, clients rotate between nodes, because the leader is random.
+    let nodes_each = nodes.len().div_ceil(load.clients);
     let mut connections = Vec::new();
-    for at in 0..load.callers {
+    for at in 0..load.clients {
         let mut own = Vec::new();
         for node in nodes.iter().cycle().skip(at).take(nodes_each) {
             own.push((node.addr, Connection::open(cluster.kind, node.addr).await?));
@@ -113,9 +91,11 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     }
     let begin = Instant::now() + WARM_UP;
     let kind = cluster.kind;
+    let mode = cluster.mode;
     let mut calling = JoinSet::new();
     for (at, mut own) in connections.into_iter().enumerate() {
         let fresh = cluster.fresh.clone();
+        let added = cluster.added.clone();
         calling.spawn(async move {
             let mut calls = Calls::default();
             let mut newest = 0;
@@ -130,13 +110,17 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                 }
                 let number = match work {
                     Work::Register | Work::Unregister => newest,
-                    Work::Lookup => (at + count * load.callers) as u64 % load.names,
+                    Work::Lookup => (at + count * load.clients) as u64 % load.names,
                 };
                 let (name, (addr, connection)) = (name(number), &mut own[count % nodes_each]);
-                let result = connection.call(load.mode, work, &name).await;
+                let result = connection.call(mode, work, &name).await;
                 let took = sent.elapsed();
                 if result.is_err() {
                     *connection = Connection::open(kind, *addr).await?;
+                } else if work == Work::Register {
+                    added.fetch_add(1, Ordering::Relaxed);
+                } else if work == Work::Unregister {
+                    added.fetch_sub(1, Ordering::Relaxed);
                 }
                 if sent + took >= begin {
                     calls.took.push(took);
@@ -147,9 +131,11 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
         });
     }
     sleep_until(begin.into()).await;
-    let (used, written) = (cluster.used()?, cluster.counted("io", "write_bytes")?);
+    let cpu = cluster.cpu()?;
+    let written = cluster.counted("io", "write_bytes")?;
     let calls = calling.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
-    let (time, used) = (begin.elapsed(), cluster.used()?.since(used));
+    let time = begin.elapsed();
+    let cpu = cluster.cpu()? - cpu;
     let written = cluster.counted("io", "write_bytes")? - written;
 
     let mut took = calls.iter().flat_map(|calls| &calls.took).collect::<Vec<_>>();
@@ -162,13 +148,13 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     let count = (took.len() - errors.len()) as f64;
     let within = |share: f64| took[(took.len() as f64 * share) as usize].as_secs_f64() * 1e3;
     Ok(vec![
-        (PER_SECOND, count / time.as_secs_f64()),
-        (MEDIAN, within(0.5)),
-        ("99 % within, ms", within(0.99)),
-        ("99.9 % within, ms", within(0.999)),
-        (PROCESSOR_TIME, used.cpu.as_secs_f64() * 1e6 / count),
-        ("wake-ups (voluntary context switches) per call", used.wakeups as f64 / count),
-        ("written to disk by all nodes, kB per call", written as f64 / 1e3 / count),
-        (MEMORY, cluster.memory()?),
+        (Metric::Throughput, count / time.as_secs_f64()),
+        (Metric::Median, within(0.5)),
+        (Metric::P99, within(0.99)),
+        (Metric::P999, within(0.999)),
+        (Metric::Cpu, cpu.as_secs_f64() * 1e6 / count),
+        (Metric::Disk, written as f64 / 1e3 / count),
+        (Metric::Memory, cluster.memory()?),
+        (Metric::Failures, errors.len() as f64),
     ])
 }

@@ -1,92 +1,84 @@
-//! Measures three nodes of Quorate beside three of etcd and of ZooKeeper: same machine, same disk,
-//! same calls. `cargo bench --bench side_by_side -- --write` writes `benches/RESULTS.md`, and
-//! `--growth` writes `benches/GROWTH.md`.
+//! Measures Quorate beside etcd and ZooKeeper, on the same machine and with the same requests.
+//! `benches/side_by_side/run --write` builds everything, and writes `benches/README.md`.
 //!
-//! [`systems`] starts each system, and [`floor`] is the baseline. [`load`] runs callers over
-//! [`connection`]s, and [`growth`] repeats that at growing sizes. [`watchers`] runs a writer beside
-//! many readers of [`events`]. [`report`] collects the figures, and [`plot`] draws them. [`page`]
-//! writes the long page, and [`summary`] measures and writes the short one.
+//! - [`workloads`] lists what is measured.
+//! - [`systems`] starts clusters, with one [`process`] for each server. [`floor`] is HTTP alone.
+//! - [`load`] runs clients over [`connection`]s. [`zookeeper`] has a protocol of its own.
+//! - [`watchers`] runs a writer beside many readers of [`events`].
+//! - [`report`] collects the figures, [`plot`] draws them, and [`page`] writes the page.
 
 mod connection;
 mod events;
 mod floor;
-mod growth;
 mod load;
 mod page;
 mod plot;
+mod process;
 mod report;
-mod summary;
 mod systems;
 mod watchers;
+mod workloads;
 mod zookeeper;
 
 use std::fs;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use clap::{Parser, ValueEnum};
-use connection::Work;
-use load::Load;
-use quorate_api::Mode;
-use report::{MEMORY, Report, Setting};
+use anyhow::{Context, bail, ensure};
+use clap::Parser;
+use connection::Mode;
+use process::MachineTicks;
+use report::Report;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use systems::{Cluster, Kind, System};
+use systems::{Kind, System};
+use workloads::FIRST_NAMES;
 
-/// The calls that every system is measured with.
-const CALLS: [(&str, &[Work]); 2] =
-    [("register a new name", &[Work::Register]), ("linearizable lookup", &[Work::Lookup])];
-/// The calls of `ap`, each with the number of nodes that it goes to. They are compared with the
-/// floor alone.
-const AP_CALLS: [(&str, &[Work], usize); 2] = [
-    ("lookup in ap, at one node", &[Work::Lookup], 1),
-    ("register a new name in ap", &[Work::Register], VOTERS as usize),
-];
-const WRITER: &str = "one writer";
-const AP_WRITER: &str = "one writer in ap";
-const JUST_STARTED: Setting = Setting { what: "just started", axis: "voters", count: VOTERS };
-/// The number of callers while another parameter is varied.
-const CALLERS: usize = 64;
-const VOTERS: u64 = 3;
-/// The number of names that are registered before a measurement.
-const FIRST_NAMES: u64 = 10_000;
-const KILLS_PER_ROUND: usize = 2;
+/// The allocator of Quorate, so that the bare server is comparable.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Measures Quorate beside etcd and ZooKeeper. Run it in the root of the repository.
 #[derive(Parser)]
 struct Args {
-    /// Measure only these, instead of all that are installed.
+    /// The program to measure.
+    #[arg(long, value_name = "PATH", default_value = "target/dist/quorate")]
+    quorate: PathBuf,
+    /// Measure another build of Quorate too, in cp.
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
+    /// Measure only these systems, instead of all that are installed.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Kind>,
-    /// Measure another build of quorate, too. With --write: measure only that build.
-    #[arg(long, value_name = "PATH")]
-    quorate: Option<PathBuf>,
-    /// The number of concurrent callers; one measurement for each value.
-    #[arg(long, value_delimiter = ',', default_values = ["1", "4", "16", "64", "256", "1024"])]
-    callers: Vec<NonZeroUsize>,
-    /// How long each measurement takes.
-    #[arg(long, default_value_t = 5)]
-    seconds: u64,
-    /// How often everything is measured. The median counts.
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
-    /// Measure only cp, ap and etcd, and write benches/RESULTS.md and benches/summary.svg.
-    #[arg(long, conflicts_with_all = ["only", "growth"])]
-    write: bool,
-    /// Measure also how the cost grows with names, watchers and voters, and write
-    /// benches/GROWTH.md.
+    /// Measure only registrations and lookups.
     #[arg(long)]
-    growth: bool,
-    /// With --growth: the most names.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..))]
+    requests_only: bool,
+    /// The duration of one measurement.
+    #[arg(long = "seconds", value_name = "SECONDS", default_value = "2", value_parser = parse_seconds)]
+    time: Duration,
+    /// How often registrations, lookups and failovers are measured. The median is reported.
+    #[arg(long, default_value = "3")]
+    rounds: NonZeroUsize,
+    /// The number of names in the large registry.
+    #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(FIRST_NAMES..))]
     names: u64,
-    /// Cargo passes this flag.
-    #[arg(long, hide = true)]
-    bench: bool,
-    /// Run as the floor, and serve at this address.
+    /// How long ZooKeeper is under load before it is measured, so that its JVMs compile its code.
+    #[arg(long, value_name = "SECONDS", default_value = "45", value_parser = parse_seconds)]
+    jvm_warm_up: Duration,
+    /// Write benches/README.md and benches/summary.svg, instead of only printing the figures.
+    #[arg(long, conflicts_with_all = ["only", "baseline", "requests_only"])]
+    write: bool,
+    /// Run the bare hyper server at this address.
     #[arg(long, hide = true)]
     floor: Option<SocketAddr>,
+}
+
+fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
+    let duration = Duration::try_from_secs_f64(text.parse()?)?;
+    ensure!(!duration.is_zero(), "the duration must be positive");
+    Ok(duration)
 }
 
 #[tokio::main]
@@ -95,126 +87,76 @@ async fn main() -> anyhow::Result<()> {
     if let Some(at) = args.floor {
         return floor::serve(at).await;
     }
-    // The usual limit of 1,024 open files is too low for the watchers. The nodes inherit this one.
+    // Dropping the run kills the servers and removes their data.
+    tokio::select! {
+        result = run(&args) => result,
+        _ = tokio::signal::ctrl_c() => bail!("the benchmark was interrupted"),
+    }
+}
+
+async fn run(args: &Args) -> anyhow::Result<()> {
+    // The usual limit of 1,024 open files is too low for the watchers. Servers inherit this limit.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-    let systems = if args.write { summary::systems(args.quorate.as_deref())? } else { chosen(&args)? };
-    let mut report = Report::new(systems.iter().map(|system| system.name.clone()).collect());
-    let before = processors()?;
-    for round in 0..args.rounds {
-        let mut order = systems.iter().enumerate().collect::<Vec<_>>();
-        if round % 2 == 1 {
-            order.reverse();
-        }
-        for (at, system) in order {
-            let result = if args.write {
-                summary::measure(&mut report, at, system, &args).await
-            } else {
-                measure(&mut report, at, system, &args).await
-            };
-            result.with_context(|| system.name.clone())?;
-        }
-    }
-    if args.growth {
-        for (at, system) in systems.iter().enumerate().filter(|(_, system)| system.kind != Kind::Floor) {
-            growth::measure(&mut report, at, system, args.names, Duration::from_secs(args.seconds)).await;
-        }
-    }
-    let after = processors()?;
-    let others = 100.0 * after.0.saturating_sub(before.0) as f64 / (after.1 - before.1) as f64;
-    let callers = args.callers[args.callers.len() / 2].get() as u64;
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches");
+
+    let systems = choose_systems(args)?;
+    let mut page = None;
     if args.write {
-        fs::write(dir.join("summary.svg"), summary::picture(&report, &args))?;
-        fs::write(dir.join("RESULTS.md"), summary::text(&report, &systems, &args, others)?)?;
-    } else if args.growth {
-        let plots = page::plots(&dir, &report)?;
-        fs::write(dir.join("GROWTH.md"), page::text(&report, &systems, callers, others, &plots)?)?;
-    } else {
-        println!("{}", page::text(&report, &systems, callers, others, "")?.trim_end());
+        check_builds(&args.quorate)?;
+        page = Some(page::Page::prepare(&systems)?);
     }
-    ensure!(report.errors().is_empty(), "a measurement failed; the page says why");
+
+    let mut report = Report::new(systems.clone());
+    let ticks = MachineTicks::now()?;
+    workloads::measure(&mut report, &systems, args).await;
+    println!("{}\n{}", report.full_table(), report.errors());
+
+    if let Some(page) = page {
+        fs::write("benches/summary.svg", page::picture(&report))?;
+        fs::write("benches/README.md", page.text(&report, args, ticks.percent_of_others_since()?))?;
+    }
+    ensure!(report.errors().is_empty(), "a measurement failed; the errors are listed above");
     Ok(())
 }
 
-/// Returns the systems to measure. Those that the others are compared with come first.
-fn chosen(args: &Args) -> anyhow::Result<Vec<System>> {
+/// Rejects builds whose figures would not be those that users get.
+fn check_builds(quorate: &Path) -> anyhow::Result<()> {
+    const HINT: &str = "use benches/side_by_side/run";
+    let is_optimised = env!("OPT_LEVEL") == "3" && !cfg!(debug_assertions);
+    ensure!(is_optimised, "--write needs an optimised load generator: {HINT}");
+    ensure!(quorate.ends_with("dist/quorate"), "--write needs the program of the profile `dist`: {HINT}");
+
+    // `cargo test --profile dist` leaves a test build at the same path. Every build rejects this
+    // flag, but a test build gives another reason.
+    let output = Command::new(quorate).args(["serve", "--flaw=unknown"]).output();
+    let output = output.with_context(|| format!("cannot run {}", quorate.display()))?;
+    let is_for_users = String::from_utf8_lossy(&output.stderr).contains("this build has no");
+    ensure!(is_for_users, "--write needs a program without the test feature `flaws`: {HINT}");
+    Ok(())
+}
+
+/// Returns the systems to measure, in the order of their columns.
+fn choose_systems(args: &Args) -> anyhow::Result<Vec<System>> {
+    let cp = System::new("Quorate cp", Kind::Quorate, &args.quorate);
+    let ap = System { name: "Quorate ap", mode: Mode::Ap, has_large_budget: true, ..cp.clone() };
+    let mut candidates = vec![
+        cp,
+        ap,
+        System::new("etcd", Kind::Etcd, "etcd"),
+        System::new("ZooKeeper", Kind::ZooKeeper, "java"),
+        System::new("HTTP alone", Kind::Floor, std::env::current_exe()?),
+    ];
+    candidates.extend(args.baseline.iter().map(|program| System::new("baseline cp", Kind::Quorate, program)));
+    candidates.retain(|system| args.only.is_empty() || args.only.contains(&system.kind));
+
     let mut systems = Vec::new();
-    for kind in Kind::value_variants().iter().filter(|kind| args.only.is_empty() || args.only.contains(kind)) {
-        let system = System::new(*kind)?;
-        match system.missing() {
-            Some(why) => eprintln!("{}: skipped: {why}", system.name),
-            None => systems.push(system),
+    for system in candidates {
+        match system.version() {
+            Ok(_) => systems.push(system),
+            Err(why) if args.write => return Err(why),
+            Err(why) => eprintln!("{}: skipped: {why:#}", system.name),
         }
-    }
-    if let Some(program) = &args.quorate {
-        let own = systems.iter().take_while(|system| system.kind == Kind::Quorate).count();
-        let name = program.display().to_string();
-        systems.insert(own, System { name, kind: Kind::Quorate, program: program.clone() });
     }
     ensure!(!systems.is_empty(), "there is nothing to measure");
     Ok(systems)
-}
-
-/// Measures one system under every load, and its downtime after losing the leader.
-async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -> anyhow::Result<()> {
-    let time = Duration::from_secs(args.seconds);
-    let cluster = start_idle(report, at, system).await?;
-    if matches!(system.kind, Kind::Quorate | Kind::Etcd) {
-        watchers::measure(report, at, &cluster, Mode::Cp, WRITER, time).await?;
-    }
-    if system.kind == Kind::Quorate {
-        watchers::measure(report, at, &cluster, Mode::Ap, AP_WRITER, time).await?;
-    }
-    // Fresh nodes, so that their memory use does not include the watchers.
-    drop(cluster);
-    let cluster = system.start(VOTERS).await?;
-    load::prepare(&cluster, 0..FIRST_NAMES).await?;
-    for (what, works) in CALLS {
-        for callers in args.callers.iter().map(|callers| callers.get()) {
-            let load = Load::new(works, callers, FIRST_NAMES, time);
-            let setting = Setting { what, axis: "callers", count: callers as u64 };
-            report.add(at, setting, &load::run(&cluster, load).await?);
-        }
-    }
-    for _ in (0..KILLS_PER_ROUND).filter(|_| system.kind != Kind::Floor) {
-        let took = cluster.replace_leader().await?;
-        let setting = Setting { what: "kill -9 of the leader", axis: "voters", count: VOTERS };
-        report.add(at, setting, &[("no writes for, s", took.as_secs_f64())]);
-    }
-    if matches!(system.kind, Kind::Quorate | Kind::Floor) {
-        // Fresh nodes, so that their memory use does not include `cp`.
-        drop(cluster);
-        let cluster = system.start(VOTERS).await?;
-        load::fill(&cluster, Mode::Ap, 0..FIRST_NAMES).await?;
-        for (what, works, nodes_max) in AP_CALLS {
-            let load = Load { mode: Mode::Ap, nodes_max, ..Load::new(works, CALLERS, FIRST_NAMES, time) };
-            let setting = Setting { what, axis: "callers", count: CALLERS as u64 };
-            report.add(at, setting, &load::run(&cluster, load).await?);
-        }
-    }
-    Ok(())
-}
-
-/// Starts empty nodes, and records their memory.
-async fn start_idle(report: &mut Report, at: usize, system: &System) -> anyhow::Result<Cluster> {
-    let cluster = system.start_idle(VOTERS).await?;
-    report.add(at, JUST_STARTED, &[(MEMORY, cluster.memory()?)]);
-    Ok(cluster)
-}
-
-/// Returns the CPU time that other programs have used since boot, and the total CPU time, in ticks.
-fn processors() -> anyhow::Result<(u64, u64)> {
-    let sum = |text: &str, first, count| {
-        let words = text.split_whitespace().skip(first).take(count);
-        words.map(str::parse::<u64>).sum::<Result<u64, _>>()
-    };
-    // cpu user nice system idle iowait irq softirq steal …
-    let stat = fs::read_to_string("/proc/stat")?;
-    let (all, idle) = (sum(&stat, 1, 8)?, sum(&stat, 4, 2)?);
-    let own = fs::read_to_string("/proc/self/stat")?;
-    // The name may contain anything. After it come the times of this process and of its ended
-    // children.
-    let own = sum(own.rsplit(')').next().unwrap_or_default(), 11, 4)?;
-    Ok((all - idle - own, all))
 }

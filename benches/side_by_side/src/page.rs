@@ -1,92 +1,133 @@
-//! The page for readers: what came out, plots, all figures, and how to measure the same.
+//! The page of results and its picture. `page.md` has the text of the page.
 
-use std::fmt::Write;
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
 
-use jiff::Timestamp;
+use anyhow::Context;
 
-use super::CALLS;
-use super::plot::{self, Panel};
-use super::report::{MEDIAN, PER_SECOND, PROCESSOR_TIME, Report, short};
-use super::systems::System;
+use super::Args;
+use super::plot::{self, Bar, BarGroup};
+use super::process::{first_line, number_of};
+use super::report::{LOSS, Metric, Report, Row, Workload, grouped, short};
+use super::systems::{Kind, System};
+use super::workloads::{CLIENTS, FIRST_NAMES, MANY_CLIENTS, SUSTAINED_FACTOR, WATCHED_FACTOR};
 
-/// The figure that is plotted along each axis, besides CPU time.
-const AXES: [(&str, &str); 4] =
-    [("callers", PER_SECOND), ("names", MEDIAN), ("watchers of a quiet name", MEDIAN), ("voters", MEDIAN)];
+const INSTRUCTIONS: &str = "benches/instructions/recorded.json";
 
-/// Writes plots into a directory, and returns the lines that show them on a page there.
-pub fn plots(dir: &Path, report: &Report) -> anyhow::Result<String> {
-    let mut shown = String::new();
-    for (axis, figure) in AXES {
-        let panel = |what, label| Panel { what, label, lines: report.lines(what, axis, label) };
-        let panels = report.grown(axis).into_iter().flat_map(|what| [panel(what, PROCESSOR_TIME), panel(what, figure)]);
-        let panels = panels.collect::<Vec<_>>();
-        if !panels.is_empty() {
-            let file = format!("growth-{}.svg", axis.split(' ').next().unwrap_or_default());
-            fs::write(dir.join(&file), plot::draw(axis, &panels))?;
-            let _ = writeln!(shown, "![Processor time and {figure}, by {axis}]({file})\n");
-        }
-    }
-    Ok(shown)
+/// The rows of the picture. Their choice does not depend on which system wins.
+const PICTURE: [Row; 8] = [
+    (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Throughput),
+    (Workload::Lookups { clients: MANY_CLIENTS }, Metric::Throughput),
+    (Workload::Registrations { clients: 1 }, Metric::Median),
+    (Workload::Sustained, Metric::Disk),
+    (Workload::Watchers, Metric::Throughput),
+    (Workload::Watchers, Metric::EventDelay),
+    (Workload::JustStarted, Metric::Memory),
+    (Workload::Failover, Metric::Unavailable),
+];
+/// The rows that the first table has besides those of the picture.
+const SUMMARY: [Row; 8] = [
+    (Workload::Registrations { clients: CLIENTS }, Metric::Throughput),
+    (Workload::Registrations { clients: CLIENTS }, Metric::Cpu),
+    (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Cpu),
+    (Workload::Sustained, Metric::Throughput),
+    (Workload::Lookups { clients: CLIENTS }, Metric::Throughput),
+    (Workload::Lookups { clients: CLIENTS }, Metric::Cpu),
+    (Workload::Lookups { clients: MANY_CLIENTS }, Metric::Cpu),
+    (Workload::Watchers, Metric::Resyncs),
+];
+
+/// The parts of the page that are read before the run, so that an error does not waste the run.
+pub struct Page {
+    setup: String,
+    instructions: String,
 }
 
-/// Returns the page. The sentence above its plots is about so many callers.
-pub fn text(report: &Report, systems: &[System], callers: u64, others: f64, plots: &str) -> anyhow::Result<String> {
-    let costs = CALLS.map(|(what, _)| {
-        let lines = report.lines(what, "callers", PROCESSOR_TIME);
-        let cost = lines.iter().filter_map(|line| {
-            let (_, cost) = line.points.iter().find(|(count, _)| *count == callers)?;
-            Some(format!("{} {} µs", line.name, short(*cost)))
-        });
-        cost.collect::<Vec<_>>().join(", ")
-    });
-    Ok(format!(
-        "# Side by side\n\n{}\
-         With {callers} callers, a registration takes this processor time on all nodes together: {}. \
-         A linearizable lookup takes: {}. [Where the time goes](COSTS.md).\n\n\
-         {plots}## All figures\n\n\
-         Figures by callers are medians of all rounds. Figures by names, watchers and voters are from one run. \
-         The number in brackets says how many times better {} is: below 1 it is behind. The floor is one \
-         process without replication: bare axum, and in `cp` append + fdatasync. A lookup in ZooKeeper is `sync` and `getData`, \
-         sent at once. ZooKeeper's JVMs are warmed up first, and etcd is restarted after it has been filled: both are \
-         much slower otherwise.\n\n{}\n\n{}",
-        report.errors(),
-        costs[0],
-        costs[1],
-        systems[0].name,
-        report.tables().trim_end(),
-        how(systems, others)?
-    ))
+impl Page {
+    pub fn prepare(systems: &[System]) -> anyhow::Result<Self> {
+        let instructions = instruction_table().with_context(|| format!("cannot read {INSTRUCTIONS}"))?;
+        Ok(Self { setup: describe_setup(systems)?, instructions })
+    }
+
+    /// Returns the page. `others` is the percentage of the processors that other programs used.
+    pub fn text(&self, report: &Report, args: &Args, others: f64) -> String {
+        let mut summary = [PICTURE, SUMMARY].concat();
+        summary.sort_unstable();
+        let losses = match report.lost_rows().as_slice() {
+            [] => "Neither etcd nor ZooKeeper had a better figure in this run.\n".to_owned(),
+            rows => report.table(rows),
+        };
+        format!(
+            include_str!("page.md"),
+            setup = self.setup,
+            others = others,
+            LOSS = LOSS,
+            errors = report.errors(),
+            summary = report.table(&summary),
+            losses = losses,
+            instructions = self.instructions,
+            all = report.full_table(),
+            seconds = args.time.as_secs_f64(),
+            rounds = args.rounds,
+            names = args.names,
+            jvm_warm_up = args.jvm_warm_up.as_secs_f64(),
+            first_names = grouped(FIRST_NAMES),
+            sustained = (args.time * SUSTAINED_FACTOR).as_secs_f64(),
+            watched = (args.time * WATCHED_FACTOR).as_secs_f64(),
+        )
+    }
 }
 
-/// Says what was measured where, so that somebody else can do it again.
-pub fn how(systems: &[System], others: f64) -> anyhow::Result<String> {
-    let mut args = std::env::args().skip(1).filter(|arg| arg != "--bench").collect::<Vec<_>>();
-    if args.iter().any(|arg| arg == "--write") {
-        // The path of the program is of no use to a reader.
-        if let Some(at) = args.iter().position(|arg| arg == "--quorate") {
-            args.drain(at..at + 2);
-        }
-        args.retain(|arg| !arg.starts_with("--quorate="));
+pub fn picture(report: &Report) -> String {
+    plot::draw(&PICTURE.map(|row| bar_group(report, row)))
+}
+
+fn bar_group(report: &Report, row @ (workload, metric): Row) -> BarGroup {
+    let bar = |system: &System| {
+        let figure = report.figure(system, row);
+        let absence = if report.has_failed(system, workload) { "failed" } else { "not measured" };
+        Bar { name: system.name, value: figure, label: figure.map_or(absence.to_owned(), short) }
+    };
+    let better = if metric.more_is_better() { "more" } else { "less" };
+    BarGroup {
+        title: workload.to_string().replace('`', ""),
+        caption: format!("{} ({better} is better)", metric.label()),
+        bars: report.systems.iter().filter(|system| system.kind != Kind::Floor).map(bar).collect(),
     }
-    let command = [vec!["cargo bench --bench side_by_side --".to_owned()], args].concat().join(" ");
+}
+
+/// Says what is measured, when, and on which machine.
+fn describe_setup(systems: &[System]) -> anyhow::Result<String> {
+    let version = |kind| systems.iter().find(|system| system.kind == kind).context("a system is missing")?.version();
+    let quorate = version(Kind::Quorate)?;
+    let etcd = version(Kind::Etcd)?;
+    let zookeeper = version(Kind::ZooKeeper)?;
+    let commit = first_line("git", &["describe", "--always", "--dirty", "--exclude=*"])?;
+    let date = first_line("date", &["--utc", "+%F"])?;
+
     let cpus = fs::read_to_string("/proc/cpuinfo")?;
-    let models = cpus.lines().filter_map(|line| line.strip_prefix("model name")?.split_once(": ")).collect::<Vec<_>>();
-    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
-    let versions = systems.iter().map(|system| Ok(format!("- {}: {}\n", system.name, system.version()?)));
+    let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let model = model.map_or("unknown model", |(_, model)| model);
+    let cores = std::thread::available_parallelism()?;
+    let gibibytes = number_of(&fs::read_to_string("/proc/meminfo")?, "MemTotal")? as f64 / 1024.0 / 1024.0;
+    let kernel = first_line("uname", &["--kernel-release"])?;
     Ok(format!(
-        "## Measure it yourself\n\n\
-         ```sh\n{}\n```\n\n\
-         These figures are of {}, from {} × {}, Linux {}. Other programs used {others:.0} % of the processors. All nodes \
-         and the callers share the machine and its disk. Each system has its usual settings, and Quorate \
-         a `--memory` that holds all names. A measurement takes seconds: \
-         what a system does less often, such as a snapshot, may be missing.\n\n{}",
-        command.trim_end_matches(" --"),
-        Timestamp::now().strftime("%-d %B %Y"),
-        models.len(),
-        models.first().map_or("unknown", |(_, model)| model),
-        kernel.trim(),
-        versions.collect::<anyhow::Result<String>>()?,
+        "One run on {date} measured Quorate {quorate} (commit `{commit}`, profile `dist`), etcd {etcd} and \
+         ZooKeeper {zookeeper}.\nThe machine had {cores} cores ({model}), {gibibytes:.0} GiB of memory and \
+         Linux {kernel}."
     ))
+}
+
+fn instruction_table() -> anyhow::Result<String> {
+    let recorded: BTreeMap<String, BTreeMap<String, f64>> = serde_json::from_slice(&fs::read(INSTRUCTIONS)?)?;
+    let mut recorded = Vec::from_iter(recorded);
+    // A name is a system and an operation. Equal operations are listed together.
+    recorded.sort_by_key(|(name, _)| name.rsplit(' ').next().map(str::to_owned));
+
+    let mut table = "| | instructions | allocations |\n|---|--:|--:|\n".to_owned();
+    for (name, counts) in recorded {
+        let count = |field| counts.get(field).copied().with_context(|| format!("{name} has no {field}"));
+        table += &format!("| {name} | {} | {:.1} |\n", short(count("instructions")?), count("allocations")?);
+    }
+    Ok(table)
 }

@@ -1,159 +1,233 @@
-//! The figures of all systems side by side: as Markdown, and as lines for plots.
+//! The figures of all systems, and their tables in Markdown.
 
-use std::fmt::{self, Display, Write};
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::time::Instant;
 
-use comfy_table::{Table, presets};
+use super::systems::{Kind, System};
+use super::watchers::WATCHERS;
+use super::workloads::{CLIENTS, IDLE_WATCHERS, MANY_CLIENTS};
 
-use super::plot::{Line, grouped};
-
-/// The only figure for which more is better.
-pub const PER_SECOND: &str = "calls per second";
-pub const MEDIAN: &str = "median, ms";
-pub const PROCESSOR_TIME: &str = "processor time of all nodes, µs per call";
-pub const MEMORY: &str = "memory of a node, MB";
-pub const EVENT_DELAY: &str = "99 % of events within, ms";
-/// The baseline, which is no real competitor. Plots leave it out.
-pub const FLOOR: &str = "floor";
-
-/// Smaller figures are shown as 0, and are not compared.
+/// The mark of a figure of Quorate that is worse than that of etcd or ZooKeeper.
+pub const LOSS: &str = "▼";
+/// Smaller figures are shown as 0.
 const LEAST: f64 = 0.005;
 
-/// The name of a metric, and its value.
-pub type Value = (&'static str, f64);
-
-/// A workload and its parameters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Setting {
-    pub what: &'static str,
-    /// The parameter that is varied, and its value.
-    pub axis: &'static str,
-    pub count: u64,
+/// The workloads, in the order of the page.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Workload {
+    Registrations { clients: usize },
+    Sustained,
+    Lookups { clients: usize },
+    Watchers,
+    JustStarted,
+    Failover,
+    LargeWrites { names: u64 },
+    LargeLookups { names: u64 },
+    Restart { names: u64 },
+    FiveServerRegistrations,
+    FiveServerLookups,
+    IdleWatchers,
 }
 
-impl Display for Setting {
+impl Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, {}: {}", self.what, self.axis, grouped(self.count))
+        match *self {
+            Self::Registrations { clients: 1 } => write!(f, "Registrations, 1 client"),
+            Self::Registrations { clients } => write!(f, "Registrations, {clients} clients"),
+            Self::Sustained => write!(f, "Sustained registrations, {MANY_CLIENTS} clients"),
+            Self::Lookups { clients } => write!(f, "Lookups, {clients} clients"),
+            Self::Watchers => write!(f, "One writer beside {} watchers", grouped(WATCHERS)),
+            Self::JustStarted => write!(f, "Just started"),
+            Self::Failover => write!(f, "Writes after `kill -9` of the leader"),
+            Self::LargeWrites { names } => {
+                write!(f, "{} names: registrations and deletions, {CLIENTS} clients", grouped(names))
+            }
+            Self::LargeLookups { names } => write!(f, "{} names: lookups, {CLIENTS} clients", grouped(names)),
+            Self::Restart { names } => write!(f, "{} names: a follower that restarts", grouped(names)),
+            Self::FiveServerRegistrations => write!(f, "Five servers: registrations, {CLIENTS} clients"),
+            Self::FiveServerLookups => write!(f, "Five servers: lookups, {CLIENTS} clients"),
+            Self::IdleWatchers => {
+                write!(f, "{} idle watchers: registrations, {CLIENTS} clients", grouped(IDLE_WATCHERS))
+            }
+        }
     }
 }
 
-/// One row, with the figures of each system in all rounds.
-struct Row {
-    setting: Setting,
-    label: &'static str,
-    rounds: Vec<Vec<f64>>,
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Metric {
+    Throughput,
+    Median,
+    P99,
+    P999,
+    Cpu,
+    Disk,
+    Memory,
+    EventDelay,
+    Resyncs,
+    Unavailable,
+    Failures,
 }
 
-/// Figures as they come in. The first system is the one that the others are compared with.
+impl Metric {
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Throughput => "requests per second",
+            Self::Median => "median latency, ms",
+            Self::P99 => "p99 latency, ms",
+            Self::P999 => "p99.9 latency, ms",
+            Self::Cpu => "CPU time per request, µs",
+            Self::Disk => "disk writes per request, kB",
+            Self::Memory => "memory of a server, MB",
+            Self::EventDelay => "p99 delay of a change, ms",
+            Self::Resyncs => "`resync` events",
+            Self::Unavailable => "unavailable for, s",
+            Self::Failures => "failed requests",
+        }
+    }
+
+    pub fn more_is_better(self) -> bool {
+        self == Self::Throughput
+    }
+
+    /// Returns how many times better our figure is.
+    fn advantage(self, ours: f64, theirs: f64) -> f64 {
+        if self.more_is_better() { ours / theirs } else { theirs / ours }
+    }
+
+    /// Combines the figures of all rounds. Failures are added up, because a median would hide them.
+    fn combine(self, rounds: &[f64]) -> f64 {
+        if self == Self::Failures {
+            return rounds.iter().sum();
+        }
+        let mut sorted = rounds.to_vec();
+        sorted.sort_by(f64::total_cmp);
+        f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2])
+    }
+}
+
+pub type Value = (Metric, f64);
+pub type Row = (Workload, Metric);
+
+/// The figures so far. The first system is the one that is compared with etcd.
 pub struct Report {
-    systems: Vec<String>,
-    rows: Vec<Row>,
-    /// The measurements that failed: system, setting and cause.
-    errors: Vec<(usize, Setting, String)>,
+    pub systems: Vec<System>,
+    /// The figures of all rounds, by the name of the system.
+    rows: BTreeMap<Row, BTreeMap<&'static str, Vec<f64>>>,
+    failed: Vec<(&'static str, Workload)>,
+    errors: String,
+    began: Instant,
 }
 
 impl Report {
-    pub fn new(systems: Vec<String>) -> Self {
-        Self { systems, rows: Vec::new(), errors: Vec::new() }
+    pub fn new(systems: Vec<System>) -> Self {
+        Self { systems, rows: BTreeMap::new(), failed: Vec::new(), errors: String::new(), began: Instant::now() }
     }
 
-    /// Records and prints the measurements of one system.
-    pub fn add(&mut self, system: usize, setting: Setting, values: &[Value]) {
-        let shown = values.iter().map(|(label, value)| format!("{label}: {}", short(*value)));
-        eprintln!("{}, {setting}: {}", self.systems[system], shown.collect::<Vec<_>>().join("; "));
-        for (label, value) in values {
-            let at = self.rows.iter().position(|row| row.setting == setting && row.label == *label);
-            let at = at.unwrap_or_else(|| {
-                let rounds = vec![Vec::new(); self.systems.len()];
-                self.rows.push(Row { setting, label, rounds });
-                self.rows.len() - 1
-            });
-            self.rows[at].rounds[system].push(*value);
+    /// Records and prints the result of one measurement.
+    pub fn add(&mut self, system: &System, workload: Workload, result: anyhow::Result<Vec<Value>>) {
+        let Some(values) = self.check(system, workload, result) else {
+            self.failed.push((system.name, workload));
+            return;
+        };
+        let mut shown = Vec::new();
+        for (metric, value) in values {
+            self.rows.entry((workload, metric)).or_default().entry(system.name).or_default().push(value);
+            shown.push(format!("{}: {}", metric.label(), short(value)));
         }
+        eprintln!("[{} s] {}: {workload}: {}", self.began.elapsed().as_secs(), system.name, shown.join("; "));
     }
 
-    /// Records and prints that a measurement has failed.
-    pub fn add_error(&mut self, system: usize, setting: Setting, why: &anyhow::Error) {
-        eprintln!("{}, {setting}: error: {why:#}", self.systems[system]);
-        self.errors.push((system, setting, format!("{why:#}")));
+    /// Returns the value of a result, or records and prints its error.
+    pub fn check<T>(&mut self, system: &System, what: impl Display, result: anyhow::Result<T>) -> Option<T> {
+        if let Err(why) = &result {
+            let error = format!("**Error:** {}: {what}: {why:#}\n\n", system.name);
+            eprint!("{error}");
+            self.errors += &error;
+        }
+        result.ok()
     }
 
     /// Returns a paragraph for each measurement that failed.
-    pub fn errors(&self) -> String {
-        let paragraph =
-            |(at, setting, why): &(usize, _, _)| format!("**Error:** {}, {setting}: {why}\n\n", self.systems[*at]);
-        self.errors.iter().map(paragraph).collect()
+    pub fn errors(&self) -> &str {
+        &self.errors
     }
 
-    /// Returns the median of all rounds, or none if any round failed: a median would hide that.
-    pub fn figure(&self, system: usize, setting: Setting, label: &str) -> Option<f64> {
-        let failed = self.errors.iter().any(|error| (error.0, error.1) == (system, setting));
-        let row = self.rows.iter().find(|row| row.setting == setting && row.label == label)?;
-        median(&row.rounds[system]).filter(|_| !failed)
+    /// Returns the figure of all rounds, or none if any round failed: a median would hide that.
+    pub fn figure(&self, system: &System, (workload, metric): Row) -> Option<f64> {
+        let rounds = self.rows.get(&(workload, metric))?.get(system.name)?;
+        (!self.has_failed(system, workload)).then(|| metric.combine(rounds))
     }
 
-    /// Returns all figures, a table for each setting.
-    pub fn tables(&self) -> String {
-        let mut text = String::new();
-        for rows in self.rows.chunk_by(|a, b| a.setting == b.setting) {
-            let mut table = Table::new();
-            table.load_preset(presets::ASCII_MARKDOWN);
-            table.set_header([&rows[0].setting.to_string()].into_iter().chain(&self.systems));
-            for row in rows {
-                let medians = row.rounds.iter().map(|rounds| median(rounds)).collect::<Vec<_>>();
-                let cells = medians.iter().enumerate().map(|(at, value)| match (value, medians[0]) {
-                    (None, _) => "–".to_owned(),
-                    (Some(theirs), Some(ours)) if at > 0 && ours.min(*theirs) >= LEAST => {
-                        let better = if row.label == PER_SECOND { ours / theirs } else { theirs / ours };
-                        format!("{} ({})", short(*theirs), short(better))
-                    }
-                    (Some(value), _) => short(*value),
-                });
-                table.add_row([row.label.to_owned()].into_iter().chain(cells));
-            }
-            let _ = writeln!(text, "{table}\n");
-        }
-        text
+    pub fn has_failed(&self, system: &System, workload: Workload) -> bool {
+        self.failed.contains(&(system.name, workload))
     }
 
-    /// Returns the workloads that were measured at more than one point of an axis.
-    pub fn grown(&self, axis: &str) -> Vec<&'static str> {
-        let mut found = Vec::new();
-        let on_axis = self.rows.iter().map(|row| row.setting).filter(|setting| setting.axis == axis);
-        for setting in on_axis.clone() {
-            let grows = on_axis.clone().any(|other| other.what == setting.what && other.count != setting.count);
-            if grows && !found.contains(&setting.what) {
-                found.push(setting.what);
-            }
-        }
-        found
-    }
-
-    /// Returns one figure along an axis, a line for each system.
-    pub fn lines(&self, what: &str, axis: &str, label: &str) -> Vec<Line> {
-        let wanted = |row: &&Row| (row.setting.what, row.setting.axis, row.label) == (what, axis, label);
-        let line = |(at, name): (usize, &String)| {
-            let points = self.rows.iter().filter(wanted);
-            let points = points.filter_map(|row| Some((row.setting.count, median(&row.rounds[at])?)));
-            Line { name: name.clone(), points: points.collect() }
+    fn loses(&self, system: &System, row: Row) -> bool {
+        let Some(ours) = self.figure(system, row).filter(|_| system.kind == Kind::Quorate) else {
+            return false;
         };
-        let systems = self.systems.iter().enumerate().filter(|(_, name)| *name != FLOOR);
-        systems.map(line).filter(|line| !line.points.is_empty()).collect()
+        let (_, metric) = row;
+        let others = self.systems.iter().filter(|other| matches!(other.kind, Kind::Etcd | Kind::ZooKeeper));
+        let mut figures = others.filter_map(|other| self.figure(other, row));
+        figures.any(|theirs| metric.advantage(ours, theirs) < 1.0 && short(ours) != short(theirs))
     }
-}
 
-/// Returns the median (the upper one of an even count), or none if there are no figures.
-fn median(figures: &[f64]) -> Option<f64> {
-    let mut sorted = figures.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted.get(sorted.len() / 2).copied()
+    /// Returns the rows in which etcd or ZooKeeper is better than a mode of Quorate.
+    pub fn lost_rows(&self) -> Vec<Row> {
+        self.rows.keys().copied().filter(|row| self.systems.iter().any(|system| self.loses(system, *row))).collect()
+    }
+
+    /// Returns a table of all figures, without the rows in which every figure is zero.
+    pub fn full_table(&self) -> String {
+        let shown = self.rows.iter().filter(|(_, figures)| figures.values().flatten().any(|figure| *figure >= LEAST));
+        self.table(&shown.map(|(row, _)| *row).collect::<Vec<_>>())
+    }
+
+    pub fn table(&self, rows: &[Row]) -> String {
+        let names = self.systems.iter().map(|system| system.name).collect::<Vec<_>>();
+        let mut table = format!("| | | {} | cp vs. etcd |\n", names.join(" | "));
+        table += &format!("|---|---|{}\n", "--:|".repeat(names.len() + 1));
+
+        let mut previous = None;
+        for &row @ (workload, metric) in rows {
+            let title = if previous == Some(workload) { String::new() } else { workload.to_string() };
+            let cells = self.systems.iter().map(|system| self.cell(system, row)).collect::<Vec<_>>();
+            let advantage = self.advantage_over_etcd(row).map_or(String::new(), |times| short(times) + " ×");
+            table += &format!("| {title} | {} | {} | {advantage} |\n", metric.label(), cells.join(" | "));
+            previous = Some(workload);
+        }
+        table
+    }
+
+    fn cell(&self, system: &System, row @ (workload, _): Row) -> String {
+        match self.figure(system, row) {
+            Some(figure) if self.loses(system, row) => format!("**{LOSS} {}**", short(figure)),
+            Some(figure) => short(figure),
+            None if self.has_failed(system, workload) => "**failed**".to_owned(),
+            None => String::new(),
+        }
+    }
+
+    fn advantage_over_etcd(&self, row @ (_, metric): Row) -> Option<f64> {
+        let figure = |kind| self.figure(self.systems.iter().find(|system| system.kind == kind)?, row);
+        let ours = figure(Kind::Quorate)?;
+        let theirs = figure(Kind::Etcd)?;
+        (ours.min(theirs) >= LEAST).then(|| metric.advantage(ours, theirs))
+    }
 }
 
 /// Writes a figure with as many digits as can be trusted.
 pub fn short(figure: f64) -> String {
     match figure {
-        1000.0.. => grouped(figure.round() as u64),
-        100.0.. => format!("{figure:.0}"),
+        100.0.. => grouped(figure.round() as u64),
         10.0.. => format!("{figure:.1}"),
-        _ => format!("{figure:.2}"),
+        LEAST.. => format!("{figure:.2}"),
+        _ => "0".to_owned(),
     }
+}
+
+/// Writes a number with a comma between thousands.
+pub fn grouped(number: u64) -> String {
+    if number < 1_000 { number.to_string() } else { format!("{},{:03}", grouped(number / 1_000), number % 1_000) }
 }

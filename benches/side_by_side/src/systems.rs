@@ -5,34 +5,32 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use quorate_api::{Mode, NodeId};
-use quorate_client::Caller;
-use quorate_referee::TestEnvironment;
-use quorate_referee::internals::systems::{ChildSpawner, ProcessConfig, ServerProcess, create_dir, missing_program};
-use serde_json::{Value, json};
+use hyper::Request;
 use tempfile::TempDir;
-use test_support::process_usage::Usage;
-use test_support::temporary;
 use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
 
-use super::connection::{Connection, Work};
+use super::connection::{Connection, Mode, Work, fetch_json};
 use super::load::name;
-use super::report::FLOOR;
+use super::process::{Process, first_line, free_addresses};
 use super::zookeeper;
 
 /// The startup timeout. A JVM on a busy machine is slow.
 const START_MAX: Duration = Duration::from_secs(120);
-/// How long nodes get to finish their startup work.
+/// How long new nodes get for their election before the first request.
 const STARTUP_PAUSE: Duration = Duration::from_secs(3);
+/// A cluster is idle if it uses at most a fifth of a core during this period.
+const IDLE_PERIOD: Duration = Duration::from_millis(500);
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The most ports that a server of any system needs.
+const PORTS_PER_NODE: usize = 3;
 /// The pause between two retries while no node serves.
 const TRY_PERIOD: Duration = Duration::from_millis(10);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -46,70 +44,56 @@ pub enum Kind {
     Etcd,
     #[value(name = "zookeeper")]
     ZooKeeper,
-    /// One process without replication: bare axum, and append + fdatasync.
+    /// HTTP alone: one bare hyper server.
     Floor,
 }
 
 /// A system that can be started.
 #[derive(Clone, Debug)]
 pub struct System {
-    pub name: String,
+    pub name: &'static str,
     pub kind: Kind,
+    pub mode: Mode,
     pub program: PathBuf,
+    /// Whether Quorate gets more than its default memory budget, with which `ap` is full after
+    /// some 300,000 names.
+    pub has_large_budget: bool,
 }
 
 impl System {
-    pub fn new(kind: Kind) -> anyhow::Result<Self> {
-        let (name, program) = match kind {
-            Kind::Quorate => ("Quorate", env!("CARGO_BIN_EXE_quorate").into()),
-            Kind::Etcd => ("etcd", "etcd".into()),
-            Kind::ZooKeeper => ("ZooKeeper", "java".into()),
-            Kind::Floor => (FLOOR, std::env::current_exe()?),
-        };
-        Ok(Self { name: name.to_owned(), kind, program })
+    pub fn new(name: &'static str, kind: Kind, program: impl Into<PathBuf>) -> Self {
+        Self { name, kind, mode: Mode::Cp, program: program.into(), has_large_budget: false }
     }
 
-    /// Says what has to be installed first, if anything.
-    pub fn missing(&self) -> Option<String> {
-        match self.kind {
-            Kind::Etcd => missing_program(&[("etcd", "etcd-server")]),
-            Kind::ZooKeeper => zookeeper::missing(),
-            Kind::Quorate | Kind::Floor => None,
-        }
-    }
-
-    /// Returns the version that the program reports.
+    /// Returns the version that the program reports. An error says how to install the program.
     pub fn version(&self) -> anyhow::Result<String> {
-        let args = match self.kind {
-            Kind::Quorate | Kind::Etcd => vec!["--version".to_owned()],
-            Kind::ZooKeeper => java("org.apache.zookeeper.version.VersionInfoMain"),
-            Kind::Floor => return Ok("bare axum, append + fdatasync".to_owned()),
+        let (args, command) = match self.kind {
+            Kind::Quorate => (vec!["--version".to_owned()], "cargo build --profile dist"),
+            Kind::Etcd => (vec!["--version".to_owned()], "apt-get install etcd-server"),
+            Kind::ZooKeeper => (
+                java("org.apache.zookeeper.version.VersionInfoMain"),
+                "apt-get install zookeeper default-jre-headless libslf4j-java",
+            ),
+            Kind::Floor => return Ok(env!("CARGO_PKG_VERSION").to_owned()),
         };
-        let printed = Command::new(&self.program).args(args).output()?.stdout;
-        Ok(String::from_utf8(printed)?.lines().next().unwrap_or_default().to_owned())
+        let line = first_line(&self.program, &args).with_context(|| format!("{} needs `{command}`", self.name))?;
+        let number = line.split(' ').find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
+        Ok(number.with_context(|| format!("there is no version in {line:?}"))?.to_owned())
     }
 
-    fn configure(
-        &self,
-        node: NodeId,
-        addrs: &BTreeMap<NodeId, Vec<SocketAddr>>,
-        dir: &Path,
-    ) -> anyhow::Result<ProcessConfig> {
+    fn configure(&self, node: usize, addrs: &BTreeMap<usize, Vec<SocketAddr>>, dir: &Path) -> anyhow::Result<Process> {
         let data = dir.join(node.to_string());
-        create_dir(&data)?;
+        fs::create_dir(&data)?;
         let (http, peer) = (addrs[&node][0], addrs[&node][1]);
-        let cluster = |of: fn((&NodeId, &Vec<SocketAddr>)) -> String| addrs.iter().map(of).collect::<Vec<_>>();
-        let args = match self.kind {
+        let cluster = |of: fn((&usize, &Vec<SocketAddr>)) -> String| addrs.iter().map(of).collect::<Vec<_>>();
+        let mut args = match self.kind {
             Kind::Quorate => vec![
                 "serve".to_owned(),
-                "--exit-with-stdin".to_owned(),
                 format!("--name=node-{node}"),
                 format!("--seeds={}", cluster(|(_, at)| at[1].to_string()).join(",")),
                 format!("--http={http}"),
                 format!("--peer={peer}"),
                 format!("--data={}", data.display()),
-                // Without it, `ap` is full after some 300,000 names.
-                "--memory=8GiB".to_owned(),
             ],
             Kind::Etcd => vec![
                 format!("--name=n{node}"),
@@ -139,40 +123,39 @@ impl System {
             }
             Kind::Floor => vec![format!("--floor={http}")],
         };
-        Ok(ProcessConfig::new(&self.program, args, dir.join(format!("{node}.log"))))
+        if self.kind == Kind::Quorate && self.has_large_budget {
+            args.push("--memory=8GiB".to_owned());
+        }
+        Ok(Process::new(self.program.clone(), args, dir.join(format!("{node}.log"))))
     }
 
     /// Starts this many empty nodes, and waits until each one serves.
-    pub async fn start(&self, voters: u64) -> anyhow::Result<Cluster> {
-        let cluster = self.create(voters)?;
-        cluster.start_all().await?;
-        Ok(cluster)
-    }
-
-    /// Starts empty nodes like [`Self::start`], but calls them only after the election. Hundreds of
-    /// retries, each on a new connection, would add to their memory.
-    pub async fn start_idle(&self, voters: u64) -> anyhow::Result<Cluster> {
+    pub async fn start(&self, voters: usize) -> anyhow::Result<Cluster> {
         let cluster = self.create(voters)?;
         cluster.spawn_all()?;
-        sleep(STARTUP_PAUSE).await;
+        if self.kind != Kind::Floor {
+            // Hundreds of retries, each on a new connection, would add to the memory of the nodes.
+            sleep(STARTUP_PAUSE).await;
+        }
         cluster.all_served().await?;
         Ok(cluster)
     }
 
-    fn create(&self, voters: u64) -> anyhow::Result<Cluster> {
+    fn create(&self, voters: usize) -> anyhow::Result<Cluster> {
         // In the build directory, because the system's temporary directory may be in RAM.
-        let data = temporary();
+        let generator = std::env::current_exe()?;
+        let data = tempfile::tempdir_in(generator.parent().context("the generator has no directory")?)?;
         // The previous system's unwritten data must not slow this one down.
         rustix::fs::sync();
         let count = if self.kind == Kind::Floor { 1 } else { voters };
-        let environment = TestEnvironment::new(self.program.clone(), data.path().to_owned());
-        let addrs = environment.addresses(&(1..=count).collect::<Vec<_>>(), &[0; 3])?;
-        let node = |(id, at): (&NodeId, &Vec<SocketAddr>)| {
-            Ok(Node { addr: at[0], process: ServerProcess::new(self.configure(*id, &addrs, data.path())?) })
+        let free = free_addresses(count * PORTS_PER_NODE)?;
+        let addrs = (1..).zip(free.chunks(PORTS_PER_NODE).map(<[_]>::to_vec)).collect::<BTreeMap<_, _>>();
+        let node = |(id, at): (&usize, &Vec<SocketAddr>)| {
+            Ok(Node { addr: at[0], process: self.configure(*id, &addrs, data.path())? })
         };
         let nodes = addrs.iter().map(node).collect::<anyhow::Result<Vec<_>>>()?;
         let fresh = Arc::new(AtomicU64::new(FRESH_NAMES));
-        Ok(Cluster { kind: self.kind, nodes, fresh, spawner: ChildSpawner::new()?, _data: data })
+        Ok(Cluster { kind: self.kind, mode: self.mode, nodes, fresh, added: Arc::default(), _data: data })
     }
 }
 
@@ -183,16 +166,18 @@ fn java(main: &str) -> Vec<String> {
 
 pub struct Node {
     pub addr: SocketAddr,
-    process: ServerProcess,
+    process: Process,
 }
 
 /// A running system. Dropping it kills the nodes and removes their data.
 pub struct Cluster {
     pub kind: Kind,
+    pub mode: Mode,
     pub nodes: Vec<Node>,
     /// The number of the next name that a caller registers.
     pub fresh: Arc<AtomicU64>,
-    spawner: ChildSpawner,
+    /// The number of names that clients have registered and not deleted.
+    pub added: Arc<AtomicU64>,
     _data: TempDir,
 }
 
@@ -207,7 +192,8 @@ impl Cluster {
                     // A call that came too early may hang, so other calls keep trying.
                     _ = ticks.tick() => for node in nodes {
                         let (kind, addr) = (self.kind, node.addr);
-                        let name = name(if work == Work::Lookup { 0 } else { rand::random() });
+                        let number = if work == Work::Lookup { 0 } else { self.fresh.fetch_add(1, Ordering::Relaxed) };
+                        let name = name(number);
                         calls.spawn(async move { Connection::open(kind, addr).await?.call(Mode::Cp, work, &name).await });
                     },
                     Some(done) = calls.join_next() => if matches!(done, Ok(Ok(()))) { return },
@@ -231,16 +217,15 @@ impl Cluster {
     }
 
     async fn leads(&self, node: &Node) -> anyhow::Result<bool> {
-        let caller = Caller::new(&format!("http://{}", node.addr))?;
-        let ((_, printed), own_id) = match self.kind {
+        let (request, body, own_id) = match self.kind {
             Kind::ZooKeeper => {
                 let printed = tokio::time::timeout(ANSWER_MAX, zookeeper::status(node.addr)).await??;
                 return Ok(printed.contains("Mode: leader"));
             }
-            Kind::Etcd => (caller.post("/v3/maintenance/status", &json!({}), ANSWER_MAX).await?, "/header/member_id"),
-            Kind::Quorate | Kind::Floor => (caller.get("/v1/cluster", ANSWER_MAX).await?, "/node"),
+            Kind::Etcd => (Request::post("/v3/maintenance/status"), "{}", "/header/member_id"),
+            Kind::Quorate | Kind::Floor => (Request::get("/v1/cluster"), "", "/node"),
         };
-        let status: Value = serde_json::from_slice(&printed)?;
+        let status = timeout(ANSWER_MAX, fetch_json(node.addr, request, body)).await??;
         Ok(status.pointer(own_id).is_some_and(|id| *id == status["leader"]))
     }
 
@@ -253,7 +238,9 @@ impl Cluster {
         leader.process.kill()?;
         self.served(&others, Work::Register).await?;
         let took = begun.elapsed();
-        self.start_again(leader).await?;
+
+        self.start_again(leader, Work::Register).await?;
+        sleep(STARTUP_PAUSE).await;
         Ok(took)
     }
 
@@ -262,27 +249,31 @@ impl Cluster {
         let leader = self.leader().await?.addr;
         let node = self.nodes.iter().find(|node| node.addr != leader).context("there is no follower")?;
         node.process.kill()?;
-        self.start_again(node).await
+        self.start_again(node, Work::Lookup).await
     }
 
     /// Kills and restarts all nodes, and waits until each one serves.
     pub async fn restart_all(&self) -> anyhow::Result<()> {
-        // A node that lags would replay the last writes after its start.
-        sleep(STARTUP_PAUSE).await;
         self.nodes.iter().try_for_each(|node| node.process.kill())?;
-        self.start_all().await
+        self.spawn_all()?;
+        self.all_served().await
     }
 
-    async fn start_all(&self) -> anyhow::Result<()> {
-        self.spawn_all()?;
-        self.all_served().await?;
-        sleep(STARTUP_PAUSE).await;
-        Ok(())
+    /// Waits until the nodes have finished their background work, or for [`IDLE_WAIT_MAX`].
+    pub async fn wait_until_idle(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + IDLE_WAIT_MAX;
+        loop {
+            let before = self.cpu()?;
+            sleep(IDLE_PERIOD).await;
+            if self.cpu()? - before <= IDLE_PERIOD / 5 || Instant::now() >= deadline {
+                return Ok(());
+            }
+        }
     }
 
     fn spawn_all(&self) -> anyhow::Result<()> {
         for node in &self.nodes {
-            node.process.start(&self.spawner, |_| ())?;
+            node.process.start()?;
         }
         Ok(())
     }
@@ -291,20 +282,18 @@ impl Cluster {
         for node in &self.nodes {
             self.served(&[node], Work::Register).await?;
         }
-        Ok(())
+        self.wait_until_idle().await
     }
 
-    async fn start_again(&self, node: &Node) -> anyhow::Result<Duration> {
+    async fn start_again(&self, node: &Node, work: Work) -> anyhow::Result<Duration> {
         let begun = Instant::now();
-        node.process.start(&self.spawner, |_| ())?;
-        self.served(&[node], Work::Lookup).await?;
-        let took = begun.elapsed();
-        sleep(STARTUP_PAUSE).await;
-        Ok(took)
+        node.process.start()?;
+        self.served(&[node], work).await?;
+        Ok(begun.elapsed())
     }
 
-    pub fn used(&self) -> anyhow::Result<Usage> {
-        self.nodes.iter().map(|node| Ok(Usage::of(node.process.id()?))).sum()
+    pub fn cpu(&self) -> anyhow::Result<Duration> {
+        self.nodes.iter().map(|node| node.process.cpu()).sum()
     }
 
     /// Returns the mean resident memory of the nodes, in MB.
@@ -314,12 +303,6 @@ impl Cluster {
 
     /// Sums one field of a `/proc/PID` file over all nodes.
     pub fn counted(&self, file: &str, field: &str) -> anyhow::Result<u64> {
-        let of = |node: &Node| {
-            let text = fs::read_to_string(format!("/proc/{}/{file}", node.process.id()?))?;
-            let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-            let number = line.and_then(|line| line.split_whitespace().next());
-            Ok(number.with_context(|| format!("{file} has no {field}"))?.parse::<u64>()?)
-        };
-        self.nodes.iter().map(of).sum()
+        self.nodes.iter().map(|node| node.process.counter(file, field)).sum()
     }
 }

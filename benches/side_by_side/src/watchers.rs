@@ -1,20 +1,19 @@
-//! What watchers cost a writer: one writer alone, then beside a thousand watchers of its changes.
+//! What watchers cost a writer: one writer at full speed beside a thousand watchers of its changes.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use quorate_api::Mode;
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, Work};
-use super::events::{DIGITS, EventStream, PREFIX};
+use super::events::{DIGITS, EventStream, PREFIX, Update};
 use super::load::WARM_UP;
-use super::report::{EVENT_DELAY, PER_SECOND, PROCESSOR_TIME, Report, Setting, Value, short};
-use super::systems::Cluster;
+use super::report::{Metric, Value, short};
+use super::systems::{Cluster, Kind};
 
 pub const WATCHERS: u64 = 1_000;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,42 +31,45 @@ struct Writes {
     cpu: Duration,
 }
 
-/// When each event reached one watcher, by the number of its write.
-type Arrivals = Vec<Option<Instant>>;
+/// What one watcher knows. The lists are indexed by the number of a write.
+#[derive(Default)]
+struct Watcher {
+    /// When the watcher first learned of each name, from an event or from the state.
+    arrivals: Vec<Option<Instant>>,
+    /// Whether each name is in the watcher's copy of the state, which `resync` empties.
+    copy: Vec<bool>,
+    resyncs: usize,
+}
 
-/// Measures the writer without and with watchers. A lost event becomes an error in the report.
-pub async fn measure(
-    report: &mut Report,
-    at: usize,
-    cluster: &Cluster,
-    mode: Mode,
-    what: &'static str,
-    time: Duration,
-) -> anyhow::Result<()> {
-    // Another prefix: in `ap`, these names may still be spreading when the watches open.
-    let alone = write(cluster, mode, "private-", time).await?;
-    report.add(at, setting(what, 0), &alone.values());
-    match write_beside_watchers(cluster, mode, time).await {
-        Ok(values) => report.add(at, setting(what, WATCHERS), &values),
-        Err(why) => report.add_error(at, setting(what, WATCHERS), &why),
+impl Watcher {
+    fn apply(&mut self, update: Update, now: Instant) {
+        match update {
+            // In `ap`, the events of different nodes arrive in any order.
+            Update::Names(numbers) => {
+                for number in numbers {
+                    if self.copy.len() <= number {
+                        self.copy.resize(number + 1, false);
+                        self.arrivals.resize(number + 1, None);
+                    }
+                    self.copy[number] = true;
+                    self.arrivals[number].get_or_insert(now);
+                }
+            }
+            Update::Resync => {
+                self.copy.fill(false);
+                self.resyncs += 1;
+            }
+        }
     }
-    Ok(())
-}
 
-pub fn setting(what: &'static str, watchers: u64) -> Setting {
-    Setting { what, axis: "watchers of its changes", count: watchers }
-}
-
-impl Writes {
-    fn values(&self) -> Vec<Value> {
-        let count = (self.starts.len() - self.warm_up_len) as f64;
-        vec![(PER_SECOND, self.per_second), (PROCESSOR_TIME, self.cpu.as_secs_f64() * 1e6 / count)]
+    fn missing(&self, writes: usize) -> usize {
+        writes - self.copy.iter().take(writes).filter(|is_present| **is_present).count()
     }
 }
 
 /// Registers one name after the other. The writer rotates between nodes, because the leader is
 /// random.
-async fn write(cluster: &Cluster, mode: Mode, prefix: &str, time: Duration) -> anyhow::Result<Writes> {
+async fn write(cluster: &Cluster, time: Duration) -> anyhow::Result<Writes> {
     let mut connections = Vec::new();
     for node in &cluster.nodes {
         connections.push(Connection::open(cluster.kind, node.addr).await?);
@@ -77,20 +79,23 @@ async fn write(cluster: &Cluster, mode: Mode, prefix: &str, time: Duration) -> a
         let end = Instant::now() + time;
         while Instant::now() < end {
             let number = starts.len();
-            let name = format!("{prefix}{number:0DIGITS$}");
+            let name = format!("{PREFIX}{number:0DIGITS$}");
             starts.push(Instant::now());
-            connections[number % cluster.nodes.len()].call(mode, Work::Register, &name).await?;
+            connections[number % cluster.nodes.len()].call(cluster.mode, Work::Register, &name).await?;
         }
         anyhow::Ok(starts.len())
     };
     let warm_up_len = write_for(WARM_UP).await?;
-    let (used, begin) = (cluster.used()?, Instant::now());
+    let cpu = cluster.cpu()?;
+    let begin = Instant::now();
     let count = write_for(time).await? - warm_up_len;
     let per_second = count as f64 / begin.elapsed().as_secs_f64();
-    Ok(Writes { starts, warm_up_len, per_second, cpu: cluster.used()?.since(used).cpu })
+    Ok(Writes { starts, warm_up_len, per_second, cpu: cluster.cpu()? - cpu })
 }
 
-async fn write_beside_watchers(cluster: &Cluster, mode: Mode, time: Duration) -> anyhow::Result<Vec<Value>> {
+/// Measures the writer and the watchers. Fails unless every watcher ends with the right state.
+pub async fn measure(cluster: &Cluster, time: Duration) -> anyhow::Result<Vec<Value>> {
+    let mode = cluster.mode;
     let (kind, nodes) = (cluster.kind, cluster.nodes.iter().map(|node| node.addr).collect::<Vec<_>>());
     let (opened, all_open) = oneshot::channel();
     let (written, all_written) = oneshot::channel();
@@ -108,59 +113,62 @@ async fn write_beside_watchers(cluster: &Cluster, mode: Mode, time: Duration) ->
     if all_open.await.is_err() {
         return watching.await?.map(|_| Vec::new());
     }
-    let writes = write(cluster, mode, PREFIX, time).await?;
+    let writes = write(cluster, time).await?;
     let _ = written.send(writes.starts.len());
-    let arrivals = watching.await?.with_context(|| format!("at {} writes per second", short(writes.per_second)))?;
+    let watchers = watching.await?.with_context(|| format!("at {} writes per second", short(writes.per_second)))?;
 
-    let timed = arrivals.iter().flat_map(|own| own.iter().flatten().zip(&writes.starts).skip(writes.warm_up_len));
+    let timed =
+        watchers.iter().flat_map(|own| own.arrivals.iter().flatten().zip(&writes.starts).skip(writes.warm_up_len));
     let mut delays = timed.map(|(arrival, start)| *arrival - *start).collect::<Vec<_>>();
     let rank = delays.len() * 99 / 100;
     let delay = delays.select_nth_unstable(rank).1.as_secs_f64() * 1e3;
-    Ok([writes.values(), vec![(EVENT_DELAY, delay)]].concat())
+
+    let count = (writes.starts.len() - writes.warm_up_len) as f64;
+    let mut values = vec![
+        (Metric::Throughput, writes.per_second),
+        (Metric::Cpu, writes.cpu.as_secs_f64() * 1e6 / count),
+        (Metric::EventDelay, delay),
+    ];
+    if kind == Kind::Quorate {
+        values.push((Metric::Resyncs, watchers.iter().map(|watcher| watcher.resyncs as f64).sum()));
+    }
+    Ok(values)
 }
 
-/// Reads all streams until each has an event for every write. Fails if an event is missing.
-async fn receive(streams: Vec<EventStream>, written: oneshot::Receiver<usize>) -> anyhow::Result<Vec<Arrivals>> {
-    let watchers = streams.iter().map(|_| Arc::default()).collect::<Vec<Arc<Mutex<Arrivals>>>>();
+/// Reads all streams until the copy of each watcher has exactly the names that were written.
+async fn receive(streams: Vec<EventStream>, written: oneshot::Receiver<usize>) -> anyhow::Result<Vec<Watcher>> {
+    let watchers = streams.iter().map(|_| Arc::default()).collect::<Vec<Arc<Mutex<Watcher>>>>();
     let mut reading = JoinSet::new();
-    for (stream, arrivals) in streams.into_iter().zip(&watchers) {
-        reading.spawn(record(stream, arrivals.clone()));
+    for (stream, watcher) in streams.into_iter().zip(&watchers) {
+        reading.spawn(record(stream, watcher.clone()));
     }
     let writes = written.await?;
     let deadline = Instant::now() + EVENT_TIMEOUT;
     let lock = |watcher: usize| watchers[watcher].lock().expect("no watcher panics");
-    let missing = |watcher| writes - lock(watcher).iter().take(writes).flatten().count();
+    let missing = |watcher| lock(watcher).missing(writes);
     // Watcher by watcher: to count all events at every poll would delay the last ones.
     for watcher in 0..watchers.len() {
         while missing(watcher) > 0 {
             if let Some(ended) = reading.try_join_next() {
-                ended?.context("a watcher was cut off")?;
+                ended?.context("a watcher was disconnected")?;
             }
             ensure!(
                 Instant::now() < deadline,
-                "{} of {} events did not arrive",
+                "the copies of the watchers lack {} of {} names",
                 (0..watchers.len()).map(missing).sum::<usize>(),
                 writes * watchers.len()
             );
             sleep(POLL_PERIOD).await;
         }
+        ensure!(lock(watcher).copy.len() == writes, "a watcher has a name that was never written");
     }
     Ok((0..watchers.len()).map(|watcher| std::mem::take(&mut *lock(watcher))).collect())
 }
 
-/// Records when each event arrives, until the stream fails. In `ap`, the events of different nodes
-/// arrive in any order.
-async fn record(mut stream: EventStream, arrivals: Arc<Mutex<Arrivals>>) -> anyhow::Result<()> {
-    let mut numbers = Vec::new();
+/// Applies updates until the stream fails.
+async fn record(mut stream: EventStream, watcher: Arc<Mutex<Watcher>>) -> anyhow::Result<()> {
     loop {
-        stream.receive(&mut numbers).await?;
-        let now = Instant::now();
-        let mut arrivals = arrivals.lock().expect("no watcher panics");
-        for number in numbers.drain(..) {
-            if arrivals.len() <= number {
-                arrivals.resize(number + 1, None);
-            }
-            arrivals[number].get_or_insert(now);
-        }
+        let update = stream.receive().await?;
+        watcher.lock().expect("no watcher panics").apply(update, Instant::now());
     }
 }

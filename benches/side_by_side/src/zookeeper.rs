@@ -2,11 +2,9 @@
 //! strings. The callers share the processors with the nodes, so they have to be cheap.
 
 use std::net::SocketAddr;
-use std::path::Path;
 
 use anyhow::ensure;
 use bytes::{Buf, BufMut, Bytes};
-use quorate_referee::internals::systems::missing_program;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
@@ -14,17 +12,10 @@ use tokio::net::TcpStream;
 pub const JARS: [&str; 2] = ["/usr/share/java/zookeeper.jar", "/usr/share/java/slf4j-simple.jar"];
 /// The class that runs a server.
 pub const MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
-const PACKAGES: &str = "zookeeper default-jre-headless libslf4j-java";
 /// The silence after which a server ends a session.
 const SESSION_TIMEOUT_MS: i32 = 40_000;
 /// The code of a part of a transaction that has failed, and of the end of all parts.
 const NO_PART: i32 = -1;
-
-/// Says what has to be installed first, if anything.
-pub fn missing() -> Option<String> {
-    let jar = JARS.iter().find(|jar| !Path::new(jar).exists());
-    missing_program(&[("java", PACKAGES)]).or(jar.map(|jar| format!("{jar} is not there: apt-get install {PACKAGES}")))
-}
 
 /// Returns what a server says about itself.
 pub async fn status(server: SocketAddr) -> anyhow::Result<String> {

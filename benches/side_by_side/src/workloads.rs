@@ -1,0 +1,179 @@
+//! What is measured, on which systems, and in which order.
+
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use anyhow::ensure;
+use tokio::io::{copy, sink};
+use tokio::task::JoinSet;
+
+use super::connection::{self, Mode, Work};
+use super::load::{self, Load};
+use super::report::{Metric, Report, Value, Workload};
+use super::systems::{Cluster, Kind, System};
+use super::{Args, watchers};
+
+/// The number of names that are registered before a measurement.
+pub const FIRST_NAMES: u64 = 10_000;
+/// The number of clients while another parameter is varied.
+pub const CLIENTS: usize = 64;
+pub const MANY_CLIENTS: usize = 256;
+pub const IDLE_WATCHERS: u64 = 10_000;
+/// Sustained load lasts this many times as long as a measurement, so that it includes snapshots.
+pub const SUSTAINED_FACTOR: u32 = 8;
+/// The same factor for the writer beside watchers, so that the watchers have time to fall behind.
+pub const WATCHED_FACTOR: u32 = 3;
+const SERVERS: usize = 3;
+
+/// Measures all systems. A failure is recorded in the report, and the run continues.
+pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
+    let mut runs = systems.iter().map(|system| SystemRun { system, args, warm: None }).collect::<Vec<_>>();
+    for _ in 0..args.rounds.get() {
+        for run in &mut runs {
+            let result = run.requests(report).await;
+            report.check(run.system, "registrations and lookups", result);
+        }
+        // The order alternates, because the speed of a machine drifts.
+        runs.reverse();
+    }
+    if args.requests_only {
+        return;
+    }
+
+    for mut run in runs.into_iter().filter(|run| run.system.kind != Kind::Floor) {
+        let system = run.system;
+        if system.mode == Mode::Cp {
+            report.add(system, Workload::Sustained, run.sustained().await);
+            let result = run.many_names(report).await;
+            report.check(system, "many names", result);
+        }
+        run.warm = None;
+
+        let result = run.empty_cluster(report).await;
+        report.check(system, "an empty cluster", result);
+        // Five JVMs would need another warm-up.
+        if system.mode == Mode::Cp && system.kind != Kind::ZooKeeper {
+            let result = run.five_servers(report).await;
+            report.check(system, "five servers", result);
+        }
+        if system.mode == Mode::Cp && system.kind == Kind::Quorate {
+            report.add(system, Workload::IdleWatchers, run.idle_watchers().await);
+        }
+    }
+}
+
+/// The measurements of one system.
+struct SystemRun<'a> {
+    system: &'a System,
+    args: &'a Args,
+    /// ZooKeeper's cluster, which is kept because its warm-up takes longer than its measurements.
+    warm: Option<Rc<Cluster>>,
+}
+
+impl SystemRun<'_> {
+    fn load(&self, works: &'static [Work], clients: usize) -> Load {
+        Load { works, clients, names: FIRST_NAMES, time: self.args.time }
+    }
+
+    /// Returns a cluster with the first names. The cluster is new, except for ZooKeeper.
+    async fn filled_cluster(&mut self) -> anyhow::Result<Rc<Cluster>> {
+        if let Some(cluster) = &self.warm {
+            return Ok(cluster.clone());
+        }
+        let cluster = Rc::new(self.system.start(SERVERS).await?);
+        load::fill(&cluster, 0..FIRST_NAMES).await?;
+
+        if cluster.kind == Kind::ZooKeeper {
+            // Light load takes different code paths than heavy load.
+            for clients in [CLIENTS, 16, 1] {
+                let mixed = self.load(&[Work::Register, Work::Lookup, Work::Unregister], clients);
+                load::run(&cluster, Load { time: self.args.jvm_warm_up / 3, ..mixed }).await?;
+            }
+            self.warm = Some(cluster.clone());
+        }
+        Ok(cluster)
+    }
+
+    async fn requests(&mut self, report: &mut Report) -> anyhow::Result<()> {
+        let cluster = self.filled_cluster().await?;
+        for clients in [CLIENTS, MANY_CLIENTS] {
+            let values = load::run(&cluster, self.load(&[Work::Lookup], clients)).await;
+            report.add(self.system, Workload::Lookups { clients }, values);
+        }
+        for clients in [1, CLIENTS, MANY_CLIENTS] {
+            let values = load::run(&cluster, self.load(&[Work::Register], clients)).await;
+            report.add(self.system, Workload::Registrations { clients }, values);
+        }
+        Ok(())
+    }
+
+    async fn sustained(&mut self) -> anyhow::Result<Vec<Value>> {
+        let cluster = self.filled_cluster().await?;
+        let time = self.args.time * SUSTAINED_FACTOR;
+        load::run(&cluster, Load { time, ..self.load(&[Work::Register], MANY_CLIENTS) }).await
+    }
+
+    async fn many_names(&self, report: &mut Report) -> anyhow::Result<()> {
+        let names = self.args.names;
+        let (cluster, first) = match &self.warm {
+            Some(cluster) => (cluster.clone(), FIRST_NAMES),
+            None => {
+                let system = System { has_large_budget: true, ..self.system.clone() };
+                (Rc::new(system.start(SERVERS).await?), 0)
+            }
+        };
+        // The names that earlier measurements have left count towards the total.
+        let filled = names.saturating_sub(cluster.added.load(Ordering::Relaxed)).max(first);
+        load::fill(&cluster, first..filled).await?;
+
+        let writes = self.load(&[Work::Register, Work::Unregister], CLIENTS);
+        report.add(self.system, Workload::LargeWrites { names }, load::run(&cluster, writes).await);
+        let lookups = Load { names: filled, ..self.load(&[Work::Lookup], CLIENTS) };
+        report.add(self.system, Workload::LargeLookups { names }, load::run(&cluster, lookups).await);
+        let restart = cluster.restart().await.map(|took| vec![(Metric::Unavailable, took.as_secs_f64())]);
+        report.add(self.system, Workload::Restart { names }, restart);
+        Ok(())
+    }
+
+    async fn empty_cluster(&self, report: &mut Report) -> anyhow::Result<()> {
+        let cluster = self.system.start(SERVERS).await?;
+        report.add(self.system, Workload::JustStarted, Ok(vec![(Metric::Memory, cluster.memory()?)]));
+
+        if cluster.kind != Kind::ZooKeeper {
+            let values = watchers::measure(&cluster, self.args.time * WATCHED_FACTOR).await;
+            report.add(self.system, Workload::Watchers, values);
+        }
+        if cluster.mode == Mode::Cp {
+            for _ in 0..self.args.rounds.get() {
+                let took = cluster.replace_leader().await?;
+                report.add(self.system, Workload::Failover, Ok(vec![(Metric::Unavailable, took.as_secs_f64())]));
+            }
+        }
+        Ok(())
+    }
+
+    async fn five_servers(&self, report: &mut Report) -> anyhow::Result<()> {
+        let cluster = self.system.start(5).await?;
+        load::fill(&cluster, 0..FIRST_NAMES).await?;
+
+        let lookups = load::run(&cluster, self.load(&[Work::Lookup], CLIENTS)).await;
+        report.add(self.system, Workload::FiveServerLookups, lookups);
+        let registrations = load::run(&cluster, self.load(&[Work::Register], CLIENTS)).await;
+        report.add(self.system, Workload::FiveServerRegistrations, registrations);
+        Ok(())
+    }
+
+    async fn idle_watchers(&self) -> anyhow::Result<Vec<Value>> {
+        let system = System { has_large_budget: true, ..self.system.clone() };
+        let cluster = system.start(SERVERS).await?;
+        let mut watching = JoinSet::new();
+        for node in cluster.nodes.iter().cycle().take(IDLE_WATCHERS as usize) {
+            let mut stream = connection::watch(node.addr, "quiet").await?;
+            watching.spawn(async move { copy(&mut stream, &mut sink()).await });
+        }
+
+        let values = load::run(&cluster, self.load(&[Work::Register], CLIENTS)).await?;
+        ensure!(watching.try_join_next().is_none(), "a watcher was disconnected");
+        Ok(values)
+    }
+}
