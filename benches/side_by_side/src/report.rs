@@ -220,6 +220,7 @@ impl Report {
 /// Writes a figure with as many digits as can be trusted.
 pub fn short(figure: f64) -> String {
     match figure {
+        _ if figure.fract() == 0.0 => grouped(figure as u64),
         100.0.. => grouped(figure.round() as u64),
         10.0.. => format!("{figure:.1}"),
         LEAST.. => format!("{figure:.2}"),

@@ -117,10 +117,7 @@ impl SystemRun<'_> {
         let names = self.args.names;
         let (cluster, first) = match &self.warm {
             Some(cluster) => (cluster.clone(), FIRST_NAMES),
-            None => {
-                let system = System { has_large_budget: true, ..self.system.clone() };
-                (Rc::new(system.start(SERVERS).await?), 0)
-            }
+            None => (Rc::new(self.system.start(SERVERS).await?), 0),
         };
         // The names that earlier measurements have left count towards the total.
         let filled = names.saturating_sub(cluster.added.load(Ordering::Relaxed)).max(first);
