@@ -133,9 +133,8 @@ pub mod internals {
 
     pub mod systems {
         pub use crate::systems::disk::{FileSystem, NodeDisk};
-        pub use crate::systems::environment::create_dir;
         pub use crate::systems::network::Network;
-        pub use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess, missing_program};
+        pub use crate::systems::process::{ChildSpawner, missing_program};
         pub use crate::systems::quorate::client::{Guarantees, RegistryClient, read_conflicts, read_view};
         pub use crate::systems::quorate::default_promises;
         pub use crate::systems::quorate::watch::open as open_watch;
