@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -66,8 +67,8 @@ impl Socket {
     /// Drops the next bytes that arrive. Returns false if the caller sends no more.
     pub async fn discard(&self) -> io::Result<bool> {
         poll_fn(|cx| {
-            let mut bytes = [0; 16 * 1024];
-            let mut buffer = ReadBuf::new(&mut bytes);
+            let mut bytes = [MaybeUninit::uninit(); 16 * 1024];
+            let mut buffer = ReadBuf::uninit(&mut bytes);
             ready!(Pin::new(&mut *self.stream()).poll_read(cx, &mut buffer))?;
             Poll::Ready(Ok(!buffer.filled().is_empty()))
         })
