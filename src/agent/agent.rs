@@ -12,7 +12,7 @@ use crate::budget::AgentBudget;
 use crate::catalog::{self, Catalog, Catalogs, Followed};
 use crate::config::Config;
 use crate::consul::{self, ConsulApi};
-use crate::dns::{DnsSockets, Zone};
+use crate::dns::{DnsRuntime, DnsSockets, Zone};
 use crate::listener::listen;
 use crate::metrics::Metrics;
 use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations};
@@ -22,8 +22,38 @@ use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations};
 pub struct Agent {
     client: Client,
     config: Config,
-    dns: Vec<DnsSockets>,
+    dns: Option<DnsPorts>,
     consul: Option<ConsulPort>,
+}
+
+/// The sockets for DNS, and the runtime that they are registered with.
+#[derive(Debug)]
+struct DnsPorts {
+    sockets: Vec<DnsSockets>,
+    runtime: DnsRuntime,
+}
+
+impl DnsPorts {
+    /// Returns None if there are no addresses.
+    fn open(addresses: &[SocketAddr]) -> Result<Option<Self>, BindError> {
+        let Some(&first) = addresses.first() else { return Ok(None) };
+        let runtime = DnsRuntime::start().map_err(|why| BindError::Dns(first, why))?;
+        let bind = |&address| {
+            let _context = runtime.handle().enter();
+            DnsSockets::bind(address, addresses).map_err(|why| BindError::Dns(address, why))
+        };
+        let sockets = addresses.iter().map(bind).collect::<Result<_, _>>()?;
+        Ok(Some(Self { sockets, runtime }))
+    }
+
+    async fn serve(self, zone: Arc<Zone>, connections_max: usize) {
+        let connections_each = connections_max.div_ceil(self.sockets.len());
+        let mut ports = JoinSet::new();
+        for sockets in self.sockets {
+            ports.spawn_on(sockets.serve(zone.clone(), connections_each), self.runtime.handle());
+        }
+        ports.join_all().await;
+    }
 }
 
 /// The socket of the Consul port, and the registrations that were made through it.
@@ -60,15 +90,14 @@ impl Agent {
     /// Opens the ports, and calls no server yet. The client's credential is used for the copy and
     /// to name the leader: keys, sessions and registrations use their caller's access token.
     pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
-        let bind_dns = |&address| DnsSockets::bind(address, &config.dns).map_err(|why| BindError::Dns(address, why));
-        let dns = config.dns.iter().map(bind_dns).collect::<Result<_, _>>()?;
+        let dns = DnsPorts::open(&config.dns)?;
         let consul = config.consul.map(|address| ConsulPort::open(address, &config)).transpose()?;
         Ok(Self { client, config, dns, consul })
     }
 
     /// Returns the addresses for DNS, with the ports that were chosen.
     pub fn dns_addresses(&self) -> Vec<SocketAddr> {
-        self.dns.iter().map(DnsSockets::address).collect()
+        self.dns.iter().flat_map(|ports| &ports.sockets).map(DnsSockets::address).collect()
     }
 
     /// Returns the address for Consul's API, with the port that was chosen.
@@ -86,9 +115,8 @@ impl Agent {
         let service_client = self.service_client();
         let catalogs = self.start_copies(&mut parts);
         let zone = Arc::new(Zone::new(&self.config, catalogs.clone(), metrics.clone()));
-        for sockets in self.dns {
-            let connections = AgentBudget::of(&self.config).dns_connections.div_ceil(self.config.dns.len());
-            parts.spawn(sockets.serve(zone.clone(), connections));
+        if let Some(ports) = self.dns {
+            parts.spawn(ports.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
         if let Some(ConsulPort { listener, file, saved, .. }) = self.consul {
             let registrar = Registrar::new(service_client, self.config.clone(), catalogs.services.clone(), saved);

@@ -1,6 +1,7 @@
 //! The copy itself. Nothing here calls a server.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_api::{Entry, Group, Holder, Member, Name, Token};
 
@@ -39,7 +40,8 @@ pub(crate) struct CatalogState {
 
 #[derive(Debug, Default)]
 struct Service {
-    instances: BTreeMap<Member, Instance>,
+    /// Shared, so that a response can be rendered after the lock on the copy is released.
+    instances: BTreeMap<Member, Arc<Instance>>,
 }
 
 /// The groups whose names differ only in case. There is usually just one.
@@ -116,7 +118,7 @@ impl CatalogState {
     }
 
     /// Returns all instances, in the order of their services and members.
-    pub fn all_instances(&self) -> Result<Vec<&Instance>, Uncertain> {
+    pub fn all_instances(&self) -> Result<Vec<&Arc<Instance>>, Uncertain> {
         self.check_complete()?;
         if self.services.is_empty() {
             self.check_current()?;
@@ -125,7 +127,7 @@ impl CatalogState {
     }
 
     /// Returns the instances of a service that have all these tags, in the order of their members.
-    pub fn instances(&self, service: &str, tags: &[&str]) -> Result<Vec<&Instance>, Uncertain> {
+    pub fn instances(&self, service: &str, tags: &[&str]) -> Result<Vec<&Arc<Instance>>, Uncertain> {
         self.check_complete()?;
         let all = self.find(service).into_iter().flat_map(|service| service.instances.values());
         let found = all.filter(|instance| instance.has_tags(tags)).collect::<Vec<_>>();
@@ -139,7 +141,7 @@ impl CatalogState {
     pub fn instance(&self, group: &Group, member: &Member) -> Result<Option<&Instance>, Uncertain> {
         match self.services.get(group).and_then(|service| service.instances.get(member)) {
             None => self.check_absent(group.as_str()).map(|()| None),
-            found => Ok(found),
+            Some(found) => Ok(Some(found)),
         }
     }
 
@@ -157,7 +159,7 @@ impl CatalogState {
     /// Returns the instances with this host, node name or node address, which is in lower case.
     pub fn instances_at<'a>(&'a self, machine: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let keys = self.machines.get(machine).into_iter().flatten();
-        keys.map(|(group, member)| &self.services[group].instances[member])
+        keys.map(|(group, member)| &*self.services[group].instances[member])
     }
 
     /// Returns the owner of a name, if it is an address.
@@ -228,12 +230,12 @@ impl CatalogState {
         let member = instance.member.clone();
         let service = self.services.entry(group.clone()).or_default();
         // A member that joins again under a new lease is no news to a load balancer.
-        if service.instances.get(&member) == Some(&instance) {
+        if service.instances.get(&member).is_some_and(|known| **known == instance) {
             return;
         }
 
         let keys = machine_keys(&instance);
-        if let Some(replaced) = service.instances.insert(member.clone(), instance) {
+        if let Some(replaced) = service.instances.insert(member.clone(), Arc::new(instance)) {
             self.remove_from_machines(&replaced);
         }
         for key in keys {

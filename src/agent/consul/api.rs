@@ -9,6 +9,7 @@ use quorate_api::{Action, Answer, ChangedBody, Code, CredentialBody, NameSelecti
 use quorate_client::{AccessToken, Call, CallError, Cause, Client};
 
 use super::body::{JsonWriter, SHORT_LEN_MAX, TooLong};
+use super::coalescing::Coalescer;
 use super::limits::{FairQueue, SharedLimits};
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse};
@@ -31,6 +32,7 @@ pub(crate) struct ConsulApi {
     pub(super) metrics: Arc<Metrics>,
     pub(super) budget: AgentBudget,
     pub(super) limits: SharedLimits,
+    pub(super) coalescer: Coalescer,
     /// A server was seen to ask for tokens.
     servers_need_tokens: AtomicBool,
     /// The last result of each read of keys, by the hash of its keys and its access token.
@@ -74,6 +76,7 @@ impl ConsulApi {
             metrics,
             budget,
             limits: SharedLimits::new(&budget),
+            coalescer: Coalescer::default(),
             servers_need_tokens: AtomicBool::new(false),
             reads: Mutex::default(),
         }
@@ -102,7 +105,7 @@ impl ConsulApi {
         }
 
         let _turn = self.limits.long_catalog.lock().await;
-        // Lets DNS and health probes run between two long responses, even on one core.
+        // Lets health probes run between two long responses, even on one core.
         tokio::task::yield_now().await;
         let mut response = respond(JsonWriter::new(self.budget.response_len_max(), is_pretty))??;
         self.limits.reserve(response.body_mut()).await?;

@@ -29,13 +29,21 @@ pub(super) struct ResponseBody {
     chunks: VecDeque<Vec<u8>>,
     len: usize,
     room: Option<OwnedSemaphorePermit>,
+    /// Another body whose chunks are sent instead, and the number of the next chunk.
+    shared: Option<(Arc<ResponseBody>, usize)>,
     /// The connection that sends the body, and a signal that is dropped with the body.
     sending: Option<(Arc<Admission>, oneshot::Sender<()>)>,
 }
 
 impl ResponseBody {
     pub fn short(bytes: Vec<u8>) -> Self {
-        Self { len: bytes.len(), chunks: VecDeque::from([bytes]), room: None, sending: None }
+        Self { len: bytes.len(), chunks: VecDeque::from([bytes]), room: None, shared: None, sending: None }
+    }
+
+    /// Returns a body that sends the bytes of a complete one. The bytes and their room are held
+    /// once, until the last such body is dropped.
+    pub fn sharing(body: Arc<Self>) -> Self {
+        Self { len: body.len, chunks: VecDeque::new(), room: None, shared: Some((body, 0)), sending: None }
     }
 
     pub fn unsent_len(&self) -> usize {
@@ -65,6 +73,13 @@ impl ResponseBody {
         sent
     }
 
+    fn next_chunk(&mut self) -> Option<Vec<u8>> {
+        let Some((body, next)) = &mut self.shared else { return self.chunks.pop_front() };
+        let chunk = body.chunks.get(*next)?.clone();
+        *next += 1;
+        Some(chunk)
+    }
+
     fn append(&mut self, bytes: &[u8]) {
         self.len += bytes.len();
         let free = self.chunks.back().map_or(0, |last| CHUNK_LEN.saturating_sub(last.len()));
@@ -85,7 +100,7 @@ impl Body for ResponseBody {
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let chunk = self.chunks.pop_front();
+        let chunk = self.next_chunk();
         self.len -= chunk.as_ref().map_or(0, Vec::len);
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
     }

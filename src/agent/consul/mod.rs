@@ -5,7 +5,7 @@
 //! - [`request`], [`response`], [`duration`]: parameters, answers and errors, as Consul writes them
 //! - [`limits`], [`body`]: the queues and the memory that callers share (protocol G5)
 //! - [`about`]: the agent itself, and its servers
-//! - [`shapes`], [`services`]: the catalog, from the agent's copy
+//! - [`shapes`], [`coalescing`], [`services`]: the catalog, from the agent's copy
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
 //! - [`key`], [`reads`], [`lists`], [`writes`]: keys, as names at the servers (protocol G2 and G3)
 //! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
@@ -13,6 +13,7 @@
 mod about;
 mod api;
 mod body;
+mod coalescing;
 mod definitions;
 mod duration;
 mod fields;

@@ -4,6 +4,7 @@
 //! instance, or else the member's host. A critical instance has left its group, and is not listed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use hyper::header::HeaderValue;
 use quorate_api::Mode;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::api::ConsulApi;
 use super::body::{JsonWriter, ResponseBody, TooLong};
+use super::coalescing::CopyVersion;
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, typed, with_index};
 use super::shapes::{Shapes, checks_of, node_check};
@@ -74,11 +76,17 @@ pub(super) async fn list(
     if is_consistent && api.registrar.client.mode() == Mode::Cp {
         return list_from_servers(api, request, &query).await;
     }
-    api.respond_within_budget(request, |writer| {
+
+    let render = api.respond_within_budget(request, |writer| {
         let state = catalog.read();
-        query.respond(&state, listing.index(&state), "stale", writer)
-    })
-    .await
+        let version = listing.version(&state);
+        let instances = query.instances(&state)?;
+        // Rendering takes long. A change would wait for the lock, and DNS would wait behind it.
+        drop(state);
+        Ok(query.respond(&instances, version, "stale", writer))
+    });
+    let key = query.key(request.has("pretty"));
+    api.coalescer.respond(key, || listing.version(&catalog.read()), render).await
 }
 
 /// Responds with linearizable reads of the groups, which are made with the agent's own rights.
@@ -93,7 +101,9 @@ async fn list_from_servers(
     // The index is taken first, so that every later change wakes the caller's next query.
     let index = query.listing.index(&api.catalogs.services.read());
     let state = read_groups(&api.registrar.client, &api.config.prefixes, service).await?;
-    api.respond_within_budget(request, |writer| query.respond(&state, index, "consistent", writer)).await
+    let version = CopyVersion { index, is_current: state.is_current() };
+    let instances = query.instances(&state)?;
+    api.respond_within_budget(request, |writer| Ok(query.respond(&instances, version, "consistent", writer))).await
 }
 
 impl<'a> Listing<'a> {
@@ -106,6 +116,10 @@ impl<'a> Listing<'a> {
 
     fn index(self, state: &CatalogState) -> u64 {
         self.service().map_or(state.index(), |service| state.index_of(service))
+    }
+
+    fn version(self, state: &CatalogState) -> CopyVersion {
+        CopyVersion { index: self.index(state), is_current: state.is_current() }
     }
 }
 
@@ -126,27 +140,38 @@ impl<'a> CatalogQuery<'a> {
         Ok(Self { listing, config, tags, wants_passing: request.boolean("passing")?.unwrap_or(false), near })
     }
 
-    fn respond(
-        &self,
-        state: &CatalogState,
-        index: u64,
-        consistency: &'static str,
-        writer: JsonWriter,
-    ) -> Result<Result<HttpResponse, TooLong>, ApiError> {
-        let shapes = Shapes { datacenter: self.config.datacenter.as_str(), index };
-        Ok(self.body(self.select(state)?, shapes, writer).map(|body| {
-            let mut response = with_index(typed(200, "application/json", body), index, state.is_current());
-            response.headers_mut().insert("x-consul-effective-consistency", HeaderValue::from_static(consistency));
-            response
-        }))
+    /// Returns a text that two queries have in common only if they get the same response.
+    fn key(&self, is_pretty: bool) -> String {
+        let Self { listing, config: _, tags, wants_passing, near } = self;
+        format!("{listing:?} {tags:?} {wants_passing} {near:?} {is_pretty}")
     }
 
-    /// Returns the instances that the response is about, in its order.
-    fn select(&self, state: &'a CatalogState) -> Result<Vec<&'a Instance>, Uncertain> {
-        let mut selected = match self.listing.service() {
+    /// Takes from a copy the instances that the response may be about.
+    fn instances(&self, state: &CatalogState) -> Result<Vec<Arc<Instance>>, Uncertain> {
+        let instances = match self.listing.service() {
             Some(service) => state.instances(service, &self.tags)?,
             None => state.all_instances()?,
         };
+        Ok(instances.into_iter().cloned().collect())
+    }
+
+    fn respond(
+        &self,
+        instances: &[Arc<Instance>],
+        version: CopyVersion,
+        consistency: &'static str,
+        writer: JsonWriter,
+    ) -> Result<HttpResponse, TooLong> {
+        let shapes = Shapes { datacenter: self.config.datacenter.as_str(), index: version.index };
+        let body = self.body(self.select(instances), shapes, writer)?;
+        let mut response = with_index(typed(200, "application/json", body), version.index, version.is_current);
+        response.headers_mut().insert("x-consul-effective-consistency", HeaderValue::from_static(consistency));
+        Ok(response)
+    }
+
+    /// Returns the instances that the response is about, in its order.
+    fn select<'i>(&self, instances: &'i [Arc<Instance>]) -> Vec<&'i Instance> {
+        let mut selected = instances.iter().map(Arc::as_ref).collect::<Vec<_>>();
         selected.retain(|instance| instance.is_passing() || !self.wants_passing);
         if let Listing::Node(node) | Listing::NodeChecks(node) = self.listing {
             selected.retain(|instance| instance.node_name().eq_ignore_ascii_case(node));
@@ -156,7 +181,7 @@ impl<'a> CatalogQuery<'a> {
             let address = self.config.advertise.as_ref().filter(|_| near == self.config.node_name);
             selected.sort_by_cached_key(|it| it.node_name() != near && Some(&it.host) != address);
         }
-        Ok(selected)
+        selected
     }
 
     fn body(&self, selected: Vec<&Instance>, shapes: Shapes<'_>, writer: JsonWriter) -> Result<ResponseBody, TooLong> {

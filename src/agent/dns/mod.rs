@@ -5,14 +5,17 @@
 //! - [`encoding`]: responses that are too long for their caller
 //! - [`host_cache`], [`system_resolver`]: the addresses of members that have host names
 //! - [`sockets`], [`datagram`]: UDP and TCP
+//! - [`runtime`]: the threads on which all of this runs
 
 mod datagram;
 mod encoding;
 mod host_cache;
 mod question;
+mod runtime;
 mod sockets;
 mod system_resolver;
 mod zone;
 
+pub(crate) use self::runtime::DnsRuntime;
 pub(crate) use self::sockets::DnsSockets;
 pub(crate) use self::zone::Zone;

@@ -141,3 +141,23 @@ fn a_consistent_query_sees_what_the_copy_has_missed_and_fails_without_a_server()
     assert_eq!(agent.members("web?consistent&near=_agent").unwrap(), ["10.0.0.2:80", "10.0.0.1:80"]);
     assert_eq!(agent.get("/v1/health/state/any?consistent").json().as_array().unwrap().len(), 2);
 }
+
+#[test]
+fn concurrent_watchers_of_a_large_service_each_get_the_whole_response_to_their_own_query() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let members = (1_000..1_200).map(|port| format!("10.0.0.1:{port}")).collect::<Vec<_>>();
+    let members = members.iter().map(String::as_str).collect::<Vec<_>>();
+    join(nodes.http_port(0), "cp", "web", &members[..100], &["blue"]);
+    join(nodes.http_port(0), "cp", "web", &members[100..], &[]);
+    agent.wait_members("web", &members);
+
+    let queries = [("/v1/health/service/web", &members[1..]), ("/v1/health/service/web?tag=blue", &members[1..100])];
+    let watchers = queries.repeat(3).into_iter().map(|(path, expected)| (agent.block(path, "60s"), expected));
+    let watchers = watchers.collect::<Vec<_>>();
+    agent.wait_blocking(6);
+    leave(nodes.http_port(0), "cp", "web", members[0]);
+
+    for (watcher, expected) in watchers {
+        assert_eq!(member_ids(&watcher.answer()), expected);
+    }
+}
