@@ -4,20 +4,25 @@
 //! next event, so that a slow reader delays nobody. A writer wakes only the readers that want the
 //! event. The more readers an event wakes, the longer each waits before its next wakeup, and then
 //! takes all that has come since (protocol M4).
+//!
+//! The first reader that sends an event encodes it, and all others copy those bytes. A reader that
+//! cannot keep up with the writers skips its backlog.
 
 #![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use quorate_api::{Change, ChangeSet, Filter, Name, Subject};
+use bytes::Bytes;
+use quorate_api::{Change, ChangeSet, Filter, Name, Position, Subject, WatchEvent, WatchMessage, event};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use crate::budget::{AGELESS_BYTES, HistoryAge};
+use crate::registry::{EncodedMessage, WatchItem};
 
 /// The history of events. Clones share it.
 #[derive(Debug)]
@@ -26,9 +31,28 @@ pub struct Feed<E> {
     readers: Arc<Mutex<Readers>>,
 }
 
+/// An event in the history.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FeedEvent<E> {
+    pub number: u64,
+    pub content: Arc<E>,
+    /// The weight of the content.
+    weight: usize,
+    appended_at: Instant,
+    /// Empty until a reader sends the whole event, so that writers never pay for encoding.
+    encoded: OnceLock<Arc<EncodedMessage>>,
+}
+
+#[derive(Debug)]
+struct RingSlot<E> {
+    event: Arc<FeedEvent<E>>,
+    /// The event's part of the ring's weight: its content, and its encoding once there is one.
+    charged: usize,
+}
+
 #[derive(Debug)]
 struct Ring<E> {
-    events: VecDeque<Arc<E>>,
+    events: VecDeque<RingSlot<E>>,
     /// The number of the oldest event.
     first: u64,
     /// The number of the first event since the last restart.
@@ -53,12 +77,23 @@ pub struct Gone {
     pub replaced: bool,
 }
 
+/// The reason why a watch cannot continue with its next event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FollowError {
+    /// The watcher has to read the state again, and continues at the end of the history.
+    Resync,
+    /// The history has moved on before the watcher had read what it asked for at its start.
+    Overflow,
+}
+
 /// Maximum number of events that a search examines while it keeps writers waiting.
 const SEARCH_LEN_MAX: u64 = 256;
 
 /// The size of an event without changes, and of a change without metas.
-const EVENT_BYTES: usize = 64;
+const EVENT_BYTES: usize = 160;
 const CHANGE_BYTES: usize = 512;
+/// The size of an encoded message without its bytes.
+const ENCODED_BYTES: usize = 192;
 
 /// Returns about how many bytes an event takes in memory.
 fn event_size(event: &ChangeSet) -> usize {
@@ -90,7 +125,7 @@ impl Feed<ChangeSet> {
 
             let end = numbers.end.min(numbers.start + SEARCH_LEN_MAX);
             let mut events = ring.events.range((numbers.start - ring.first) as usize..(end - ring.first) as usize);
-            if events.any(|event| event.changes.iter().any(is_wanted)) {
+            if events.any(|slot| slot.event.content.changes.iter().any(is_wanted)) {
                 return false;
             }
             numbers.start = end;
@@ -142,15 +177,28 @@ impl<E> Feed<E> {
 
     /// Appends events. Readers see them after [`publish`](Self::publish).
     pub fn append(&self, events: impl IntoIterator<Item = E>) {
+        let appended_at = Instant::now();
         let mut ring = self.ring();
         for event in events {
             let weight = (ring.weigh)(&event);
             ring.weight += weight;
             ring.appended += weight as u64;
-            ring.events.push_back(Arc::new(event));
-            while ring.events.len() > ring.len_max || (ring.weight > ring.weight_max && ring.events.len() > 1) {
-                ring.drop_oldest();
-            }
+
+            let content = Arc::new(event);
+            let event = FeedEvent { number: ring.next(), content, weight, appended_at, encoded: OnceLock::new() };
+            ring.events.push_back(RingSlot { event: Arc::new(event), charged: weight });
+            ring.trim();
+        }
+    }
+
+    /// Adds to the weight of an event, unless the history has dropped the event meanwhile.
+    fn charge(&self, event: &Arc<FeedEvent<E>>, weight: usize) {
+        let mut ring = self.ring();
+        let slot = event.number.checked_sub(ring.first).and_then(|at| ring.events.get_mut(at as usize));
+        if let Some(slot) = slot.filter(|slot| Arc::ptr_eq(&slot.event, event)) {
+            slot.charged += weight;
+            ring.weight += weight;
+            ring.trim();
         }
     }
 
@@ -191,11 +239,12 @@ impl<E> Feed<E> {
 
     /// Returns up to `max` events from this number on.
     pub fn read(&self, from: u64, max: usize) -> Result<Vec<Arc<E>>, Gone> {
-        self.read_within(from, max, usize::MAX)
+        let events = self.read_within(from, max, usize::MAX)?;
+        Ok(events.into_iter().map(|event| event.content.clone()).collect())
     }
 
     /// Returns up to `max` events whose weight is within a limit, but the first one in any case.
-    fn read_within(&self, from: u64, max: usize, weight_max: usize) -> Result<Vec<Arc<E>>, Gone> {
+    fn read_within(&self, from: u64, max: usize, weight_max: usize) -> Result<Vec<Arc<FeedEvent<E>>>, Gone> {
         let ring = self.ring();
         // A number after the end is from before a restart.
         if !(ring.first..=ring.next()).contains(&from) {
@@ -203,12 +252,12 @@ impl<E> Feed<E> {
         }
         let mut events = Vec::new();
         let mut weight = 0;
-        for event in ring.events.iter().skip((from - ring.first) as usize).take(max) {
-            weight += (ring.weigh)(event);
+        for slot in ring.events.iter().skip((from - ring.first) as usize).take(max) {
+            weight += slot.charged;
             if weight > weight_max && !events.is_empty() {
                 break;
             }
-            events.push(event.clone());
+            events.push(slot.event.clone());
         }
         Ok(events)
     }
@@ -250,9 +299,16 @@ impl<E> Ring<E> {
         self.first + self.events.len() as u64
     }
 
+    /// Drops the oldest events until the ring is within its limits.
+    fn trim(&mut self) {
+        while self.events.len() > self.len_max || (self.weight > self.weight_max && self.events.len() > 1) {
+            self.drop_oldest();
+        }
+    }
+
     fn drop_oldest(&mut self) {
         let gone = self.events.pop_front().expect("only events have weight");
-        self.weight -= (self.weigh)(&gone);
+        self.weight -= gone.charged;
         self.first += 1;
     }
 }
@@ -265,6 +321,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The bytes of events that a reader takes at once. A stalled reader keeps them alive after the
 /// history has dropped them.
 const READ_BYTES_MAX: usize = 64 * 1024;
+/// The time by which a reader may fall behind, compared with the smallest lag that it has had.
+const LAG_MAX: Duration = Duration::from_secs(1);
+/// The weight of a backlog that is delivered however late it is, as after a pause of the process.
+const SMALL_BACKLOG_BYTES: usize = 128 * 1024;
+/// Events that follow a reader's next event within this time count as one burst, such as a batch.
+const BURST_TIME: Duration = Duration::from_millis(100);
+/// The time between two measurements of a late reader's backlog, each of which is a search.
+const BACKLOG_CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// The value of [`Mark::first`] if no new event is wanted.
 const NONE: u64 = u64::MAX;
 
@@ -279,6 +343,13 @@ pub struct Reader {
     end: u64,
     /// Until then the reader is not woken again.
     pause_ends: Instant,
+    /// The number of the first event that was published after the reader's creation. A watcher
+    /// reads earlier events only because it has asked for them, so their age is no lag.
+    first_live: u64,
+    /// The smallest lag so far. None until the watcher has read the state or the history that it
+    /// asked for. A large state leaves a large lag, and a resync for that would repeat forever.
+    least_lag: Option<Duration>,
+    backlog_check_due: Instant,
 }
 
 /// A flag by which writers notify a reader of an event that it wants.
@@ -293,6 +364,11 @@ struct Mark {
 
 impl Mark {
     fn wants(&self, number: u64, crowd: usize) {
+        // Under load most marks are set already, and a load costs the writer less than an update.
+        // The lock of the readers orders all accesses.
+        if self.first.load(Ordering::Relaxed) <= number {
+            return;
+        }
         if self.first.fetch_min(number, Ordering::AcqRel) == NONE {
             self.crowd.store(crowd, Ordering::Relaxed);
             self.notify.notify_one();
@@ -403,7 +479,19 @@ impl Feed<ChangeSet> {
         readers.each(filter, |marks| marks.push(mark.clone()));
         let next = readers.published;
         drop(readers);
-        Reader { feed: self.clone(), filter: filter.clone(), mark, next, end: next, pause_ends: Instant::now() }
+
+        let now = Instant::now();
+        Reader {
+            feed: self.clone(),
+            filter: filter.clone(),
+            mark,
+            next,
+            end: next,
+            pause_ends: now,
+            first_live: next,
+            least_lag: None,
+            backlog_check_due: now,
+        }
     }
 }
 
@@ -438,7 +526,7 @@ impl Reader {
     }
 
     /// Returns up to `max` published events. Not all of them are wanted.
-    pub fn read(&mut self, max: usize) -> Result<Vec<Arc<ChangeSet>>, Gone> {
+    pub fn read(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, Gone> {
         self.skip();
         if self.next == self.end {
             return Ok(Vec::new());
@@ -446,6 +534,76 @@ impl Reader {
         let events = self.feed.read_within(self.next, max.min((self.end - self.next) as usize), READ_BYTES_MAX)?;
         self.next += events.len() as u64;
         Ok(events)
+    }
+
+    /// Returns events as [`read`](Self::read) does, unless the watcher has fallen too far behind
+    /// (protocol M4).
+    pub fn follow(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
+        let events = match self.read(max) {
+            Ok(events) => events,
+            Err(Gone { replaced: false, .. }) if self.least_lag.is_none() => return Err(FollowError::Overflow),
+            Err(_) => return Err(FollowError::Resync),
+        };
+        if events.first().is_some_and(|oldest| oldest.number < self.first_live) {
+            return Ok(events);
+        }
+
+        let now = Instant::now();
+        let lag = events.first().map_or(Duration::ZERO, |oldest| now - oldest.appended_at);
+        let least_lag = self.least_lag.map_or(lag, |least| least.min(lag));
+        self.least_lag = Some(least_lag);
+        if lag > least_lag + LAG_MAX && now >= self.backlog_check_due {
+            self.backlog_check_due = now + BACKLOG_CHECK_PERIOD;
+            if self.has_large_backlog(now - lag + BURST_TIME) {
+                return Err(FollowError::Resync);
+            }
+        }
+        Ok(events)
+    }
+
+    /// Returns whether the wanted part of the unread events that were appended after this time
+    /// exceeds [`SMALL_BACKLOG_BYTES`].
+    fn has_large_backlog(&self, after: Instant) -> bool {
+        let is_wanted = |change: &&Change| change.subject().is_some_and(|subject| self.filter.wants(subject));
+        let (_, end) = self.feed.bounds();
+        let mut backlog = 0;
+        for from in (self.next..end).step_by(SEARCH_LEN_MAX as usize) {
+            let Ok(events) = self.feed.read_within(from, SEARCH_LEN_MAX as usize, usize::MAX) else { return true };
+            for event in events.iter().filter(|event| event.appended_at > after) {
+                let changes = &event.content.changes;
+                backlog += event.weight / changes.len().max(1) * changes.iter().filter(is_wanted).count();
+            }
+            if backlog > SMALL_BACKLOG_BYTES {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Skips all events in the history, for a watcher that is sent `resync`.
+    pub fn seek_to_end(&mut self) {
+        self.seek(self.feed.bounds().1);
+        self.least_lag = Some(Duration::ZERO);
+    }
+
+    /// Returns the message with the wanted changes of an event, if it has any. `position` returns
+    /// the position after the event, which has to be the same for all readers.
+    pub fn select(&self, event: &Arc<FeedEvent<ChangeSet>>, position: impl FnOnce() -> Position) -> Option<WatchItem> {
+        let wanted = self.filter.apply(&event.content)?;
+        let is_whole = Arc::ptr_eq(&wanted, &event.content);
+        let message = || WatchMessage { event: WatchEvent::Change(wanted), position: Some(position()) };
+        if !is_whole {
+            return Some(WatchItem::Own(message()));
+        }
+
+        let encoded = event.encoded.get_or_init(|| {
+            let message = message();
+            // The copy has no spare capacity, which the history would keep without counting it.
+            let bytes = Bytes::copy_from_slice(&event::message(&message));
+            self.feed.charge(event, ENCODED_BYTES + bytes.len());
+            Arc::new(EncodedMessage { message, bytes })
+        });
+        Some(WatchItem::Shared(encoded.clone()))
     }
 
     /// Waits until there may be a new event. A cancelled call loses nothing.

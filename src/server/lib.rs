@@ -72,12 +72,12 @@ pub mod internals {
     pub use crate::budget::Budget;
     pub use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
     pub use crate::delivery::MessageRouter;
-    pub use crate::feed::{Feed, Gone, Reader};
+    pub use crate::feed::{Feed, FollowError, Gone, Reader};
     pub use crate::messages::{Delivery, InboxQueue, InboxReader, Messaging};
     pub use crate::metrics::Meter;
     pub use crate::registry::{
         CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-        WatchStream,
+        WatchItem, WatchStream,
     };
 
     pub mod flaws {

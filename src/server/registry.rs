@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use quorate_api::{
     Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Name,
     Outcome, Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
@@ -94,12 +95,42 @@ impl KeepAlive {
 /// A function that returns the bytes which a stream keeps alive because its reader lags.
 pub type StreamBacklog = Arc<dyn Fn() -> usize + Send + Sync>;
 
+/// A message together with its server-sent event.
+#[derive(Debug, PartialEq, Eq)]
+pub struct EncodedMessage {
+    pub message: WatchMessage,
+    pub bytes: Bytes,
+}
+
+/// A message on its way to one watcher.
+#[derive(Debug)]
+pub enum WatchItem {
+    /// A whole event of the history, which was encoded once for all watchers.
+    Shared(Arc<EncodedMessage>),
+    /// A message that was made for this watcher alone.
+    Own(WatchMessage),
+}
+
+impl WatchItem {
+    pub fn into_message(self) -> WatchMessage {
+        match self {
+            Self::Shared(shared) => shared.message.clone(),
+            Self::Own(message) => message,
+        }
+    }
+}
+
 /// The messages of a watch.
 #[async_trait]
 pub trait WatchStream: Send {
     /// Returns the next message. None after an `Overflow` event, or when the node stops. A
     /// cancelled call loses nothing.
-    async fn next(&mut self) -> Option<WatchMessage>;
+    async fn next_item(&mut self) -> Option<WatchItem>;
+
+    /// Returns the next message without its encoding.
+    async fn next(&mut self) -> Option<WatchMessage> {
+        self.next_item().await.map(WatchItem::into_message)
+    }
 
     /// Returns the measure of the watch's memory, if that can grow while nobody reads the watch.
     fn backlog(&self) -> Option<StreamBacklog> {

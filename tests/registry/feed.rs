@@ -6,7 +6,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use quorate_api::{Change, ChangeSet, Entry, Filter, Holder, Meta, Revision, Token, UnixMillis};
-use quorate_server::internals::{Feed, Gone, Reader};
+use quorate_server::internals::{Feed, FollowError, Gone, Reader, WatchItem};
+use tokio::time::advance;
 
 fn about(holder: Holder, meta: Meta) -> ChangeSet {
     let entry = Entry {
@@ -127,4 +128,117 @@ fn a_history_of_large_metas_is_short() {
     }
     let (first, next) = feed.bounds();
     assert!((next - first) * 16_000 < 30 << 20, "{} events of 16 KB", next - first);
+}
+
+/// Returns the bytes of all unread events.
+fn encode_all(reader: &mut Reader) -> Vec<bytes::Bytes> {
+    let mut all = Vec::new();
+    while let Some(event) = reader.follow(1).unwrap().pop() {
+        let item = reader.select(&event, || Revision::Cp(event.number).into());
+        let Some(WatchItem::Shared(shared)) = item else { panic!("{item:?}") };
+        all.push(shared.bytes.clone());
+    }
+    all
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_an_event_is_encoded_once_however_far_apart_its_readers_are() {
+    let (feed, mut first) = followed(&Filter::default());
+    let mut second = feed.reader(&Filter { name_prefixes: vec!["b".into()], ..Filter::default() });
+    publish_many(&feed, 2_000);
+    let unencoded_weight = feed.weight();
+
+    let sent = encode_all(&mut first);
+    assert!(sent[1_999].starts_with(b"event: change\nid: 2000\n"));
+    let encoded_weight = feed.weight();
+    assert!(encoded_weight >= unencoded_weight + sent.concat().len());
+
+    assert!(encode_all(&mut second).iter().map(|bytes| bytes.as_ptr()).eq(sent.iter().map(|bytes| bytes.as_ptr())));
+    assert_eq!(feed.weight(), encoded_weight);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m1_encoded_events_stay_within_the_share_of_the_history() {
+    let feed = Feed::of_events(usize::MAX, 100_000);
+    publish_many(&feed, 1_000);
+    let (oldest, end) = feed.bounds();
+    let mut reader = feed.reader(&Filter::default());
+    reader.seek(oldest);
+
+    assert_eq!(encode_all(&mut reader).len() as u64, end - oldest);
+    assert!(feed.weight() <= 100_000 && feed.bounds().0 > oldest);
+}
+
+/// Returns an unlimited history, and a reader that has caught up with it.
+fn followed(filter: &Filter) -> (Feed<ChangeSet>, Reader) {
+    let feed = Feed::of_events(usize::MAX, usize::MAX);
+    let mut reader = feed.reader(filter);
+    assert_eq!(reader.follow(1), Ok(Vec::new()));
+    (feed, reader)
+}
+
+fn publish_many(feed: &Feed<ChangeSet>, count: usize) {
+    feed.append(vec![name("busy"); count]);
+    feed.publish();
+}
+
+/// Lets a tenth of a second pass for each round, in which so many events are written and read.
+async fn race(
+    reader: &mut Reader,
+    feed: &Feed<ChangeSet>,
+    rounds: usize,
+    written: usize,
+    read: usize,
+) -> Result<(), FollowError> {
+    for _ in 0..rounds {
+        publish_many(feed, written);
+        advance(Duration::from_millis(100)).await;
+        (0..read).try_for_each(|_| reader.follow(1).map(drop))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_reader_that_falls_a_second_behind_skips_its_backlog() {
+    let (feed, mut reader) = followed(&Filter::default());
+    assert_eq!(race(&mut reader, &feed, 10, 500, 50).await, Ok(()));
+    assert_eq!(race(&mut reader, &feed, 3, 500, 50).await, Err(FollowError::Resync));
+    reader.seek_to_end();
+    assert_eq!(race(&mut reader, &feed, 20, 500, 500).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
+    let (feed, mut reader) = followed(&Filter::default());
+    publish(&feed, ChangeSet { changes: vec![name("leased").changes.remove(0); 10_000], ..name("leased") });
+    publish_many(&feed, 1_000);
+    advance(Duration::from_secs(10)).await;
+    assert_eq!(race(&mut reader, &feed, 30, 1, 50).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_unwanted_events_are_no_backlog() {
+    let (feed, mut reader) = followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
+    publish(&feed, name("quiet"));
+    assert_eq!(race(&mut reader, &feed, 30, 500, 1).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_requested_history_is_delivered_however_slowly_it_is_read() {
+    let feed = Feed::of_events(usize::MAX, usize::MAX);
+    publish_many(&feed, 5_000);
+    let mut reader = feed.reader(&Filter::default());
+    reader.seek(1);
+    assert_eq!(race(&mut reader, &feed, 50, 100, 100).await, Ok(()));
+    assert_eq!(reader.next(), 5_001);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_the_lag_after_a_large_state_is_tolerated_unless_it_grows() {
+    let feed = Feed::of_events(usize::MAX, usize::MAX);
+    let mut reader = feed.reader(&Filter::default());
+    // The watcher reads the state for five seconds.
+    assert_eq!(race(&mut reader, &feed, 50, 200, 0).await, Ok(()));
+    assert_eq!(race(&mut reader, &feed, 30, 200, 300).await, Ok(()));
+    assert_eq!(race(&mut reader, &feed, 15, 200, 1).await, Err(FollowError::Resync));
 }

@@ -13,7 +13,7 @@ use quorate_api::{
 use quorate_server::internals::raft::{Events, Step, Table};
 use quorate_server::internals::{
     CommandFailure, CommandOptions, Feed, KeepAlive, QueryFailure, QueryOptions, Reader, Registry, WatchFailure,
-    WatchStream,
+    WatchItem, WatchStream,
 };
 use tokio::time::Instant;
 
@@ -134,7 +134,7 @@ impl Registry for Reference {
         }
         let mut reader = self.feed.reader(&watch.filter);
         reader.seek(next);
-        Ok(Box::new(MemoryWatch { reader, filter: watch.filter, waiting }))
+        Ok(Box::new(MemoryWatch { reader, waiting }))
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {
@@ -170,26 +170,24 @@ fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
 
 struct MemoryWatch {
     reader: Reader,
-    filter: Filter,
     /// Messages to send before the reader's, in reverse order.
     waiting: Vec<WatchMessage>,
 }
 
 #[async_trait]
 impl WatchStream for MemoryWatch {
-    async fn next(&mut self) -> Option<WatchMessage> {
+    async fn next_item(&mut self) -> Option<WatchItem> {
         if let Some(message) = self.waiting.pop() {
-            return Some(message);
+            return Some(WatchItem::Own(message));
         }
         loop {
             let Ok(events) = self.reader.read(1) else {
-                return Some(WatchMessage { event: WatchEvent::Overflow, position: None });
+                return Some(WatchItem::Own(WatchMessage { event: WatchEvent::Overflow, position: None }));
             };
             match events.first() {
                 Some(event) => {
-                    if let Some(event) = self.filter.apply(event) {
-                        let position = Some(event.revision.clone().into());
-                        return Some(WatchMessage { event: WatchEvent::Change(event), position });
+                    if let Some(item) = self.reader.select(event, || event.content.revision.clone().into()) {
+                        return Some(item);
                     }
                 }
                 None => self.reader.changed().await,

@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/messages", &["registry"]),
     ("server/budget", &[]),
     ("server/room", &[]),
-    ("server/feed", &["budget"]),
+    ("server/feed", &["budget", "registry"]),
     ("server/log_queue", &[]),
     ("server/panics", &["log_queue"]),
     ("server/live_page", &[]),

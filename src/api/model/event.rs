@@ -145,8 +145,8 @@ pub enum WatchEvent {
     Sure,
     /// `ap`: what follows may lack entries that are alive (protocol A15).
     Unsure,
-    /// The history no longer has the position: read the state again. Later changes follow the
-    /// position of this message.
+    /// The history no longer has the position, or the watcher has fallen behind: read the state
+    /// again. Later changes follow the position of this message.
     Resync,
     /// The reader was too slow and has lost changes. Nothing follows.
     Overflow,

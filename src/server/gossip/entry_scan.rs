@@ -6,7 +6,7 @@
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use quorate_api::{ChangeSet, Entry, Filter, Group, Name};
+use quorate_api::{Change, ChangeSet, Entry, Filter, Group, Name};
 
 use super::crdt::entries::GrantSlot;
 use super::crdt::grants::GrantTable;
@@ -73,8 +73,8 @@ impl EntryScan {
         self.ranges.iter().flat_map(|range| &range.pages).map(|(_, next)| *next).max().unwrap_or(0)
     }
 
-    /// Returns the part of an event that no page shows.
-    pub fn rest(&self, number: u64, event: &ChangeSet) -> ChangeSet {
+    /// Returns the part of an event that no page shows, or None if that is the whole event.
+    pub fn rest(&self, number: u64, event: &ChangeSet) -> Option<ChangeSet> {
         let shows = |key: GrantKey| {
             let range = self.ranges.iter().find(|range| range.has(&key));
             range.is_some_and(|range| {
@@ -82,9 +82,12 @@ impl EntryScan {
                 range.pages.get(at).is_some_and(|(_, next)| number < *next)
             })
         };
-        let mut event = event.clone();
-        event.changes.retain(|change| !change.entry().is_some_and(|entry| shows(GrantKey::of(&entry.holder))));
-        event
+        let is_new = |change: &&Change| !change.entry().is_some_and(|entry| shows(GrantKey::of(&entry.holder)));
+        if event.changes.iter().all(|change| is_new(&change)) {
+            return None;
+        }
+        let changes = event.changes.iter().filter(is_new).cloned().collect();
+        Some(ChangeSet { revision: event.revision.clone(), changes })
     }
 }
 

@@ -16,8 +16,8 @@ use super::crdt::version_vector::Run;
 use super::entry_scan::EntryScan;
 use super::revision::{EventPosition, RevisionParts};
 use super::runtime::GossipRuntime;
-use crate::feed::Reader;
-use crate::registry::{WatchFailure, WatchStream};
+use crate::feed::{FollowError, Reader};
+use crate::registry::{WatchFailure, WatchItem, WatchStream};
 
 /// Events that are read at once, at most.
 const READ_LEN_MAX: usize = 256;
@@ -29,7 +29,7 @@ pub struct GossipWatch {
     filter: Filter,
     stage: Stage,
     /// Messages to send next.
-    pending: VecDeque<WatchMessage>,
+    pending: VecDeque<WatchItem>,
     events: Reader,
     /// The entries sent at the beginning, until no event that they may show is left.
     scan: Option<EntryScan>,
@@ -111,8 +111,12 @@ fn resume(runtime: &GossipRuntime, core: &Core, filter: &Filter, revision: &Revi
 impl GossipWatch {
     /// Queues a message. `next` is the number of the event at which the watcher can resume then.
     fn push(&mut self, event: WatchEvent, next: Option<u64>) {
-        let position = next.map(|next| Position::from(EventPosition { run: self.run, next }.revision()));
-        self.pending.push_back(WatchMessage { event, position });
+        let position = next.map(|next| self.position(next));
+        self.pending.push_back(WatchItem::Own(WatchMessage { event, position }));
+    }
+
+    fn position(&self, next: u64) -> Position {
+        Position::from(EventPosition { run: self.run, next }.revision())
     }
 
     /// Notifies the watcher whether the node has been sure since this event, if that is news.
@@ -143,19 +147,30 @@ impl GossipWatch {
     /// Reads the next events. Returns whether there were none.
     fn follow(&mut self) -> bool {
         let first = self.events.next();
-        let Ok(events) = self.events.read(READ_LEN_MAX) else {
-            self.stage = Stage::Over;
-            self.push(WatchEvent::Overflow, None);
-            return false;
+        let events = match self.events.follow(READ_LEN_MAX) {
+            Ok(events) => events,
+            Err(FollowError::Resync) => {
+                self.events.seek_to_end();
+                self.push(WatchEvent::Resync, Some(self.events.next()));
+                return false;
+            }
+            Err(FollowError::Overflow) => {
+                self.stage = Stage::Over;
+                self.push(WatchEvent::Overflow, None);
+                return false;
+            }
         };
         let next = self.events.next();
         self.report_certainty(first);
-        for (event, number) in events.iter().zip(next - events.len() as u64..) {
-            self.scan.take_if(|scan| number >= scan.end());
-            let rest = self.scan.as_ref().map(|scan| Arc::new(scan.rest(number, event)));
-            let wanted = self.filter.apply(rest.as_ref().unwrap_or(event));
-            if let Some(wanted) = wanted.filter(|wanted| !wanted.changes.is_empty()) {
-                self.push(WatchEvent::Change(wanted), Some(number + 1));
+        for event in &events {
+            self.scan.take_if(|scan| event.number >= scan.end());
+            let Some(rest) = self.scan.as_ref().and_then(|scan| scan.rest(event.number, &event.content)) else {
+                let wanted = self.events.select(event, || self.position(event.number + 1));
+                self.pending.extend(wanted);
+                continue;
+            };
+            if let Some(wanted) = self.filter.apply(&Arc::new(rest)).filter(|wanted| !wanted.changes.is_empty()) {
+                self.push(WatchEvent::Change(wanted), Some(event.number + 1));
             }
         }
         if Instant::now() >= self.progress_due {
@@ -168,7 +183,7 @@ impl GossipWatch {
 
 #[async_trait]
 impl WatchStream for GossipWatch {
-    async fn next(&mut self) -> Option<WatchMessage> {
+    async fn next_item(&mut self) -> Option<WatchItem> {
         loop {
             if let Some(message) = self.pending.pop_front() {
                 return Some(message);

@@ -55,7 +55,6 @@ pub use self::messages::message_body;
 use self::page::LivePage;
 pub use self::router::{HttpApi, router};
 pub use self::serve::{ApiSlot, ServeOptions, serve, serve_with};
-use self::watch::ChangeCache;
 use crate::metrics::requests::RequestCounts;
 use crate::service::Service;
 
@@ -100,8 +99,6 @@ struct ApiContext {
     limits: Arc<Limits>,
     page: LivePage,
     requests: Arc<RequestCounts>,
-    /// For the watches of `cp` and `ap`, by [`Mode`].
-    changes: [Arc<ChangeCache>; 2],
     /// The text of `/openapi.json`.
     description: Bytes,
 }
@@ -116,7 +113,6 @@ impl ApiContext {
             limits: Limits::new(state.max_in_flight, state.max_body_bytes),
             page: LivePage::new(state.control),
             requests: Arc::new(RequestCounts::new(paths)),
-            changes: Mode::ALL.map(|_| Arc::new(ChangeCache::new())),
             description,
             state,
         }

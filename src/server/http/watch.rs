@@ -1,14 +1,11 @@
 //! Watches: changes as server-sent events, from now on or from where the reader was.
 
 use std::str::FromStr;
-use std::sync::{Arc, Mutex};
 
 use axum::http::Method;
 use bytes::Bytes;
-use futures_util::stream::{self, Stream};
-use quorate_api::{
-    ChangeSet, Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
-};
+use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
+use quorate_api::{Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event};
 
 use super::admission::StreamKind;
 use super::openapi::WatchEventSchema;
@@ -16,6 +13,7 @@ use super::params::{Kind, Param, Params, TIMEOUT};
 use super::rejection::Rejection;
 use super::request::HttpRequest;
 use super::route::{FAILURES, HandlerResult, Route};
+use crate::registry::WatchItem;
 use crate::service::{Principal, VisibleWatch};
 
 const AFTER: Param = Param::query(
@@ -40,6 +38,9 @@ const LAST_EVENT_ID: Param = Param::header(
 );
 /// Names, groups and prefixes in one filter: every event is compared with all of them.
 const FILTER_LEN_MAX: usize = 256;
+/// The bytes that a watch sends before other tasks get a turn. Without a limit, a request would
+/// wait until a thousand watchers have each sent their whole backlog.
+const TURN_LEN_MAX: usize = 64 * 1024;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -53,8 +54,9 @@ pub fn routes() -> Vec<Route> {
                 "Watches everything unless names, groups or prefixes are given. One `change` is one revision with all \
                  its changes. You can resume from any `id` with `Last-Event-ID` or `after=`: in `cp` at any node, in \
                  `ap` at the same process. In `ap` a stream begins with `sure` or `unsure`, after `resync` if there is \
-                 one, and sends another when that changes. A reader that is too slow gets `overflow` and is \
-                 disconnected. A reader that reads nothing for 30 s is disconnected without an event.",
+                 one, and sends another when that changes. A reader that falls behind gets `resync`. One that is \
+                 too slow for the state or the history that it asked for gets `overflow` and is disconnected. \
+                 A reader that reads nothing for 30 s is disconnected without an event.",
             )
             .params(&[AFTER, INITIAL, TIMEOUT, NAMES, NAME_PREFIXES, GROUPS, GROUP_PREFIXES, LAST_EVENT_ID])
             .events::<WatchEventSchema>(
@@ -73,9 +75,9 @@ async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
         request.check_revision(&AFTER, &position.revision)?;
     }
     let permit = request.context.streams.acquire(StreamKind::Watch, request.caller)?;
-    let (wants_state, changes) = (wanted.initial, request.context.changes[request.mode as usize].clone());
+    let wants_state = wanted.initial;
     Ok(match request.service().watch(request.caller, request.mode, wanted, deadline).await? {
-        Ok(messages) => request.event_stream(permit, messages.backlog(), events(messages, wants_state, changes)),
+        Ok(messages) => request.event_stream(permit, messages.backlog(), events(messages, wants_state)),
         Err(failure) => request.watch_failure(&failure),
     })
 }
@@ -125,78 +127,54 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, Rejection> {
 }
 
 /// Writes the messages of a watch as events.
-///
-/// If the caller wants the state, there is a `state` event before `synced` even if nothing is
-/// registered: some callers wait for it.
-fn events(messages: VisibleWatch, wants_state: bool, changes: Arc<ChangeCache>) -> impl Stream<Item = Bytes> + Send {
-    stream::unfold(Some((messages, wants_state, changes)), |state| async move {
-        let (mut messages, mut wants_state, changes) = state?;
-        let message = messages.next().await?;
-        let mut sent = changes.encode(&message);
-        if wants_state && message.event == WatchEvent::Synced {
-            let empty = WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
-            sent = [&event::message(&empty), &sent[..]].concat().into();
+fn events(messages: VisibleWatch, wants_state: bool) -> impl Stream<Item = Bytes> + Send {
+    // Boxed, because the state of the stream is moved for each event.
+    let writer = Box::new(WatchWriter { messages, wants_state, has_ended: false, turn_len: 0 });
+    stream::unfold(writer, |mut writer| async move { Some((writer.next().await?, writer)) })
+}
+
+struct WatchWriter {
+    messages: VisibleWatch,
+    /// True until the first `state` event, if the caller has asked for the state. There is such an
+    /// event even if nothing is registered, because some callers wait for it.
+    wants_state: bool,
+    has_ended: bool,
+    /// The bytes that were sent since the watch last yielded.
+    turn_len: usize,
+}
+
+impl WatchWriter {
+    async fn next(&mut self) -> Option<Bytes> {
+        if self.has_ended {
+            return None;
         }
-        wants_state &= !matches!(message.event, WatchEvent::State(_) | WatchEvent::Synced);
-        Some((sent, (message.event != WatchEvent::Overflow).then_some((messages, wants_state, changes))))
-    })
-}
+        if self.turn_len >= TURN_LEN_MAX {
+            self.turn_len = 0;
+            yield_to_scheduler().await;
+        }
 
-/// The latest changes as they are sent, so that a thousand watchers do not each write them.
-pub(super) struct ChangeCache {
-    /// A change set has one slot, by its address. Addresses have strides, so the length is a prime.
-    slots: [Mutex<Option<EncodedChange>>; 509],
-}
-
-struct EncodedChange {
-    set: Arc<ChangeSet>,
-    position: Option<Position>,
-    bytes: Bytes,
-}
-
-/// Longer events are not kept. All slots together take at most 4 MiB.
-const CACHED_LEN_MAX: usize = 8 * 1024;
-
-impl ChangeCache {
-    pub fn new() -> Self {
-        Self { slots: [const { Mutex::new(None) }; _] }
-    }
-
-    fn encode(&self, message: &WatchMessage) -> Bytes {
-        let set = match &message.event {
-            // No other watcher has a set that was made for one filter.
-            WatchEvent::Change(set) if Arc::strong_count(set) > 1 => set,
-            _ => return event::message(message).into(),
+        let bytes = match self.messages.next().await? {
+            WatchItem::Shared(shared) => shared.bytes.clone(),
+            WatchItem::Own(message) => self.encode(&message),
         };
-        let mut slot = self.slots[Arc::as_ptr(set).addr() % self.slots.len()].lock().expect("no panic while held");
-        if let Some(cached) = &*slot
-            && Arc::ptr_eq(&cached.set, set)
-            && cached.position == message.position
-        {
-            return cached.bytes.clone();
+        self.turn_len += bytes.len();
+        Some(bytes)
+    }
+
+    fn encode(&mut self, message: &WatchMessage) -> Bytes {
+        let mut bytes = event::message(message);
+        if self.wants_state && message.event == WatchEvent::Synced {
+            let empty = WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
+            bytes = [event::message(&empty), bytes].concat();
         }
-        let bytes = Bytes::from(event::message(message));
-        if bytes.len() <= CACHED_LEN_MAX {
-            *slot = Some(EncodedChange { set: set.clone(), position: message.position.clone(), bytes: bytes.clone() });
-        }
-        bytes
+        self.wants_state &= !matches!(message.event, WatchEvent::State(_) | WatchEvent::Synced);
+        self.has_ended = message.event == WatchEvent::Overflow;
+        bytes.into()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use quorate_api::Revision;
-
-    use super::*;
-
-    #[test]
-    fn a_change_is_written_once_for_all_watchers_at_the_same_position() {
-        let cache = ChangeCache::new();
-        let set = Arc::new(ChangeSet { revision: Revision::Cp(1), changes: Vec::new() });
-        let message = |position| WatchMessage { event: WatchEvent::Change(set.clone()), position };
-        let first = cache.encode(&message(None));
-        assert_eq!(first.as_ptr(), cache.encode(&message(None)).as_ptr());
-        let with_id = message(Some(Revision::Cp(1).into()));
-        assert_eq!(cache.encode(&with_id), event::message(&with_id));
-    }
+/// Lets other tasks run. `yield_now` alone would not, because it is ready when it is polled again,
+/// and hyper polls a body again after each chunk. A `FuturesUnordered` waits for the wakeup.
+async fn yield_to_scheduler() {
+    FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;
 }

@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::leadership::{LeaderStatus, LeaderStatusReader, StatusChange};
-use crate::feed::{Feed, Gone, Reader, StatePin};
+use crate::feed::{Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
 use crate::raft::table::Table;
-use crate::registry::{StreamBacklog, WatchFailure, WatchStream};
+use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchStream};
 
 /// Most events taken from the history at once, and kept for a reader beside the history.
 const TAKEN_LEN_MAX: usize = 64;
@@ -92,10 +92,8 @@ impl WatchSource {
         reader.seek(next);
         RaftWatch {
             cluster: self.cluster,
-            feed: self.feed.clone(),
             reader,
             leader_status: LeaderStatusReader::new(self.leader_status.clone()),
-            filter,
             taken: VecDeque::new(),
             stage,
             // The first message says where the watch begins: a reader that is cut off at once can
@@ -109,13 +107,11 @@ impl WatchSource {
 /// One watch.
 pub struct RaftWatch {
     cluster: u32,
-    feed: Feed<ChangeSet>,
     reader: Reader,
     leader_status: LeaderStatusReader,
-    filter: Filter,
     /// Events that were taken from the history and not sent yet: those right before the reader's
     /// next.
-    taken: VecDeque<Arc<ChangeSet>>,
+    taken: VecDeque<Arc<FeedEvent<ChangeSet>>>,
     stage: Stage,
     progress_at: Instant,
     progress_period: Duration,
@@ -133,6 +129,7 @@ enum Stage {
 /// The next step of a watch.
 enum WatchStep {
     Send(WatchMessage),
+    SendChange(WatchItem),
     /// Looks for more.
     Continue,
     /// Waits, because everything is sent.
@@ -152,12 +149,13 @@ impl WatchStream for RaftWatch {
         }))
     }
 
-    async fn next(&mut self) -> Option<WatchMessage> {
+    async fn next_item(&mut self) -> Option<WatchItem> {
         // Everything taken from the history is kept in `self` between two awaits, so that this can
         // be cancelled anywhere.
         loop {
             match self.step() {
-                WatchStep::Send(message) => return Some(message),
+                WatchStep::Send(message) => return Some(WatchItem::Own(message)),
+                WatchStep::SendChange(item) => return Some(item),
                 // Many events that the filter skips must not keep other tasks from running.
                 WatchStep::Continue => tokio::task::yield_now().await,
                 WatchStep::Wait => tokio::select! {
@@ -207,40 +205,39 @@ impl RaftWatch {
             return WatchStep::Send(self.progress());
         }
         if let Some(wanted) = self.next_wanted() {
-            return WatchStep::Send(wanted);
+            return WatchStep::SendChange(wanted);
         }
         // Only published events: a watcher must not know more than a read at this node shows.
-        match self.reader.read(TAKEN_LEN_MAX) {
+        match self.reader.follow(TAKEN_LEN_MAX) {
             Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
                 self.taken.extend(events);
-                self.next_wanted().map_or(WatchStep::Continue, WatchStep::Send)
+                self.next_wanted().map_or(WatchStep::Continue, WatchStep::SendChange)
             }
-            // The state that this reader has followed was replaced.
-            Err(Gone { replaced: true, .. }) => WatchStep::Send(self.resync()),
-            Err(Gone { replaced: false, .. }) => WatchStep::Send(self.overflow()),
+            Err(FollowError::Resync) => WatchStep::Send(self.resync()),
+            Err(FollowError::Overflow) => WatchStep::Send(self.overflow()),
         }
     }
 
     /// Returns the next event that passes the filter.
-    fn next_wanted(&mut self) -> Option<WatchMessage> {
+    fn next_wanted(&mut self) -> Option<WatchItem> {
         while let Some(event) = self.taken.pop_front() {
-            debug_assert_eq!(event.revision, Revision::Cp(self.position()), "events are numbered by revision");
-            if let Some(wanted) = self.filter.apply(&event) {
-                return Some(self.message(WatchEvent::Change(wanted)));
+            debug_assert_eq!(event.content.revision, self.position().revision, "events are numbered by revision");
+            if let Some(wanted) = self.reader.select(&event, || self.position()) {
+                return Some(wanted);
             }
         }
         None
     }
 
-    /// Returns the revision up to which everything was sent.
-    fn position(&self) -> u64 {
-        self.reader.next() - 1 - self.taken.len() as u64
+    /// Returns the position up to which everything was sent.
+    fn position(&self) -> Position {
+        let revision = self.reader.next() - 1 - self.taken.len() as u64;
+        Position { revision: Revision::Cp(revision), cluster: Some(self.cluster) }
     }
 
     fn message(&self, event: WatchEvent) -> WatchMessage {
-        let position = Position { revision: Revision::Cp(self.position()), cluster: Some(self.cluster) };
-        WatchMessage { event, position: Some(position) }
+        WatchMessage { event, position: Some(self.position()) }
     }
 
     fn progress(&mut self) -> WatchMessage {
@@ -254,7 +251,7 @@ impl RaftWatch {
 
     /// Continues at the end of the history, which a linearizable read always includes.
     fn resync(&mut self) -> WatchMessage {
-        self.reader.seek(self.feed.bounds().1);
+        self.reader.seek_to_end();
         self.taken.clear();
         self.stage = Stage::Changes;
         self.progress_at = Instant::now() + self.progress_period;

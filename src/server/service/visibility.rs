@@ -1,11 +1,13 @@
 //! Leaves out of lists and watches what a caller may not read.
 
+use std::sync::Arc;
+
 use quorate_api::{
     Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, Refusal, Reply, Subject, WatchEvent, WatchMessage,
 };
 
 use super::principal::Principal;
-use crate::registry::{QueryFailure, QueryOptions, Registry, StreamBacklog, WatchStream};
+use crate::registry::{QueryFailure, QueryOptions, Registry, StreamBacklog, WatchItem, WatchStream};
 
 /// A watch that has only what its caller may read.
 pub struct VisibleWatch {
@@ -24,18 +26,23 @@ impl VisibleWatch {
         self.messages.backlog()
     }
 
-    /// Returns the next message, as [`WatchStream::next`] does.
-    pub async fn next(&mut self) -> Option<WatchMessage> {
+    /// Returns the next message, as [`WatchStream::next_item`] does.
+    pub async fn next(&mut self) -> Option<WatchItem> {
         loop {
-            let mut message = self.messages.next().await?;
+            let item = self.messages.next_item().await?;
             let skipped = self.skipped.take();
+            if matches!(&item, WatchItem::Shared(shared) if is_all_visible(&shared.message.event, &self.caller)) {
+                return Some(item);
+            }
+
+            let mut message = item.into_message();
             // Of changes with one position only the first has it, and the caller may not see that.
             if let WatchEvent::Change(_) = message.event {
                 message.position = message.position.or(skipped);
             }
             let is_state = matches!(message.event, WatchEvent::State(_));
             match visible_event(message.event, &self.caller) {
-                Some(event) => return Some(WatchMessage { event, position: message.position }),
+                Some(event) => return Some(WatchItem::Own(WatchMessage { event, position: message.position })),
                 None => self.skipped = message.position,
             }
             // A caller that may read nothing would hold this thread for a scan of the whole table.
@@ -85,6 +92,16 @@ fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
     }
 }
 
+/// Returns whether an event is a change set of which the caller may see everything.
+fn is_all_visible(event: &WatchEvent, caller: &Principal) -> bool {
+    let WatchEvent::Change(set) = event else { return false };
+    caller.is_admin() || visible_changes(set, caller).is_some_and(|visible| Arc::ptr_eq(&visible, set))
+}
+
+fn visible_changes(set: &Arc<ChangeSet>, caller: &Principal) -> Option<Arc<ChangeSet>> {
+    ChangeSet::part(set, |subject| caller.may_read(key(subject)))
+}
+
 /// Returns the part of a watch's event that the caller may see, if there is any.
 fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent> {
     if caller.is_admin() {
@@ -92,7 +109,7 @@ fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent
     }
     match &mut event {
         WatchEvent::State(entries) => entries.retain(|entry| may_read(caller, entry)),
-        WatchEvent::Change(set) => *set = ChangeSet::part(set, |subject| caller.may_read(key(subject)))?,
+        WatchEvent::Change(set) => *set = visible_changes(set, caller)?,
         WatchEvent::Synced
         | WatchEvent::Progress { .. }
         | WatchEvent::Stalled

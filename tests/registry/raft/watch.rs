@@ -132,6 +132,21 @@ async fn a_reader_that_falls_too_far_behind_gets_only_an_overflow() {
     assert_eq!(watch.next().await, None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_changes() {
+    let (watches, _leader_status) = node(0, 1);
+    let watches = WatchSource { feed: Feed::of_events(usize::MAX, usize::MAX), ..watches };
+    let mut watch = after(&watches, 0, Filter::default()).await;
+    assert!(is_pending(&mut watch));
+    publish(&watches, 1..=2_500);
+    tokio::time::advance(Duration::from_secs(2)).await;
+    publish(&watches, 2_501..=5_000);
+
+    assert_eq!(watch.next().await, Some(WatchMessage { event: WatchEvent::Resync, position: at(5_000) }));
+    publish(&watches, 5_001..=5_001);
+    assert_eq!(revisions(&mut watch, 1).await, [5_001]);
+}
+
 #[tokio::test]
 async fn a_position_that_is_gone_is_refused_or_reported() {
     let (watches, _leader_status) = node(100, 50);

@@ -19,7 +19,7 @@ use quorate_server::internals::http::{
 use quorate_server::internals::{
     Backup, ChangeRefusal, Cluster, CommandFailure, CommandOptions, InboxQueue, InboxReader, KeepAlive,
     MembershipChange, MembershipOutcome, Messaging, Meter, QueryFailure, QueryOptions, Registry, WatchFailure,
-    WatchStream,
+    WatchItem, WatchStream,
 };
 use test_support::memory_registry::Reference;
 use tokio::net::TcpListener;
@@ -55,8 +55,8 @@ struct Channel(WatchScript);
 
 #[async_trait]
 impl WatchStream for Channel {
-    async fn next(&mut self) -> Option<WatchMessage> {
-        self.0.recv().await
+    async fn next_item(&mut self) -> Option<WatchItem> {
+        self.0.recv().await.map(WatchItem::Own)
     }
 }
 

@@ -344,6 +344,27 @@ fn a_slow_reader_is_disconnected_and_blocks_nothing() {
 }
 
 #[test]
+fn m4_a_watcher_that_the_writer_outruns_gets_a_resync_and_then_the_new_changes() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
+        let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
+        granted(cluster.register(1, "first", "o").await);
+        changes_until(&mut reader, "first").await;
+        for at in 0..2 * WATCH_HISTORY {
+            granted(cluster.register(1, &format!("n{at}"), "o").await);
+        }
+
+        let resync = next(&mut reader).await;
+        assert_eq!(resync.event, WatchEvent::Resync);
+        granted(cluster.register(1, "last", "o").await);
+        let resumed = watch(&cluster, 1, WatchFrom::Resume(resync.position.unwrap())).await.unwrap();
+        for mut reader in [reader, resumed] {
+            assert_eq!(changes_until(&mut reader, "last").await.0.len(), 1);
+        }
+    });
+}
+
+#[test]
 fn a_stopped_node_ends_its_watches() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
