@@ -344,7 +344,7 @@ pub struct Reader {
     /// Until then the reader is not woken again.
     pause_ends: Instant,
     /// The number of the first event that was published after the reader's creation. A watcher
-    /// reads earlier events only because it has asked for them, so their age is no lag.
+    /// reads earlier events only because it has asked for them, so they do not count as late.
     first_live: u64,
     /// The smallest lag so far. None until the watcher has read the state or the history that it
     /// asked for. A large state leaves a large lag, and a resync for that would repeat forever.

@@ -334,17 +334,8 @@ fn append(rows: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     [&head(key, value)[..], key, value].iter().for_each(|part| rows.extend_from_slice(part));
 }
 
-/// Joins parts into a block. A vector would cost a second allocation and a second copy.
 fn join(parts: &[&[u8]]) -> Arc<[u8]> {
-    let mut block = Arc::new_uninit_slice(parts.iter().map(|part| part.len()).sum());
-    let mut rest = Arc::get_mut(&mut block).expect("a new block is not shared");
-    for part in parts {
-        let (place, after) = rest.split_at_mut(part.len());
-        place.write_copy_of_slice(part);
-        rest = after;
-    }
-    // SAFETY: the block is as long as all parts together, so each of its bytes has been written.
-    unsafe { block.assume_init() }
+    parts.concat().into()
 }
 
 /// Divides a block before the row with this key, or before the place for it.
