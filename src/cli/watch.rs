@@ -17,6 +17,9 @@ use super::connect::{self, Connect, UsageError};
 use super::hold::reporting_client;
 use super::output::{Format, UNSURE_NOTE};
 
+const REREAD_NOTE: &str = "note: changes may have been missed, so the state was read again; \
+                           only its differences were printed, and their reasons are guesses";
+
 #[derive(Args, Debug)]
 pub(super) struct WatchArgs {
     /// Watch this name. This and the next three may be repeated; without any of them, everything is
@@ -71,8 +74,16 @@ fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
 
 async fn print_updates(mut watch: Watch, format: Format, count: Option<u64>, initial: bool) -> Exit {
     let mut printed = 0;
+    let mut has_state = false;
     loop {
-        let update = match watch.next().await {
+        let next = watch.next().await;
+        if matches!(next, Ok(WatchUpdate::Synced)) {
+            if has_state {
+                eprintln!("{REREAD_NOTE}");
+            }
+            has_state = true;
+        }
+        let update = match next {
             Ok(WatchUpdate::State(_)) if !initial => continue,
             Ok(WatchUpdate::Synced) if !initial => WatchUpdate::Progress { quorum: None },
             Ok(update) => update,

@@ -53,6 +53,7 @@ fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
     });
     let moved = format!("quorate: moved to http://127.0.0.1:{}, because", servers[1]);
     holders.iter().chain(&watches[..1]).for_each(|command| command.prints(&moved));
+    watches[0].prints("note: changes may have been missed, so the state was read again");
     let read = cli::run(servers[0], &["members", "web", "--mode", "ap"]);
     assert!(stderr(&read).contains("note: entries may be missing"), "{}", stderr(&read));
     assert!(!stderr(&cli::run(servers[1], &["members", "web", "--mode", "ap"])).contains("may be missing"));
