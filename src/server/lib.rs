@@ -33,6 +33,7 @@ mod budget;
 mod cluster;
 mod delivery;
 mod feed;
+mod flaws;
 mod gossip;
 mod http;
 mod live_page;
@@ -80,8 +81,9 @@ pub mod internals {
         WatchItem, WatchStream,
     };
 
+    #[cfg(feature = "flaws")]
     pub mod flaws {
-        pub use crate::node::config::Flaw;
+        pub use crate::flaws::Flaw;
         pub use crate::node::flaws::registry::FlawedRegistry;
     }
 
@@ -174,7 +176,7 @@ pub mod internals {
             TypeConfig, Vote,
         };
         pub use crate::raft::watch::{RaftWatch, WatchSource};
-        pub use crate::raft::{RaftConfig, RaftFlaws, RaftNode, RaftRegistry, RaftStartError, Timing, start};
+        pub use crate::raft::{RaftConfig, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 
         pub mod backup {
             pub use crate::raft::backup::{read, read_survivor};
@@ -202,5 +204,5 @@ pub mod internals {
     }
 }
 
-/// True if this build can plant flaws for the referee to find: in tests alone.
+/// True in test builds, which can inject bugs and speak a made-up next protocol version.
 const FLAWS: bool = cfg!(feature = "flaws");

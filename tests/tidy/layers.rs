@@ -26,6 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/messages", &["registry"]),
     ("server/budget", &[]),
     ("server/room", &[]),
+    ("server/flaws", &[]),
     ("server/feed", &["budget", "registry"]),
     ("server/log_queue", &[]),
     ("server/panics", &["log_queue"]),
@@ -34,7 +35,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/world", &["panics"]),
     ("server/net", &["panics", "world"]),
     ("server/gossip", &["budget", "room", "registry", "cluster", "feed", "net", "panics", "world"]),
-    ("server/raft", &["budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "world"]),
+    ("server/raft", &["budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "world", "flaws"]),
     ("server/delivery", &["registry", "messages", "net"]),
     ("server/service", &["budget", "registry", "messages", "cluster", "metrics"]),
     (
@@ -45,7 +46,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "server/node",
         &[
             "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "service",
-            "http", "panics", "world", "budget", "room",
+            "http", "panics", "world", "budget", "room", "flaws",
         ],
     ),
     ("web/bundle", &[]),
@@ -161,8 +162,10 @@ fn breaches(source: &Source) -> Vec<Breach> {
         if code.contains("crate::{") || code.contains("crate::*") {
             breach(number, "import each layer in a line of its own".to_owned());
         }
-        if ["cfg(feature", "cfg(any(feature", "cfg(all(feature"].iter().any(|cfg| code.contains(cfg)) {
-            breach(number, "only lib.rs and the command line depend on features".to_owned());
+        if ["cfg(feature", "cfg(any(feature", "cfg(all(feature"].iter().any(|cfg| code.contains(cfg))
+            && !code.contains("\"flaws\"")
+        {
+            breach(number, "only lib.rs and the command line depend on features other than flaws".to_owned());
         }
         for path in paths(code, &module) {
             let target = path.split("::").next().unwrap_or_default();
@@ -250,7 +253,7 @@ fn a_planted_breach_is_found() {
         ("server/gossip/map.rs", "fn f(x: crate::http::State) {}"),
         ("server/gossip/crdt/map.rs", "use super::super::contacts::Peer;"),
         ("server/http/names.rs", "use crate::{raft, net};"),
-        ("server/http/names.rs", "#[cfg(feature = \"flaws\")]"),
+        ("server/http/names.rs", "#[cfg(feature = \"referee\")]"),
         ("server/http/names.rs", "use crate::registry::Registry;"),
         ("server/service/calls.rs", "use crate::http::HttpState;"),
         ("server/net/links.rs", "use crate::cluster::Cluster;"),

@@ -107,6 +107,7 @@ impl HttpApi {
     }
 
     /// Answers a request that has come over a connection, or else from within the process.
+    /// This is no `async fn`, because its future would then hold a second copy of the request.
     pub(super) fn answer_from(
         &self,
         request: Request<Body>,

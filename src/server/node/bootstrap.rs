@@ -13,12 +13,13 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::config::{Config, Flaw};
+use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord, IdentityStore};
 use super::seeds::{
     EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey, ask, survey,
     wrong_cluster_id,
 };
+use crate::flaws::injected;
 use crate::net::links::{DialError, Links, NO_ID};
 use crate::raft::types::ClusterMember;
 use crate::world::World;
@@ -326,7 +327,7 @@ impl Newcomer {
         }
 
         let (count, expected) = (founders.len(), self.config.expected_nodes().unwrap_or_default());
-        if count == expected || self.config.has_flaw(Flaw::BootstrapAnyNumber) {
+        if count == expected || injected!(self.config.flaw_set(), BootstrapAnyNumber) {
             return Ok(());
         }
         let names = list_names(founders.iter().map(|founder| &founder.member));
@@ -388,7 +389,7 @@ impl Newcomer {
             founder.member.version < PROPOSALS_SINCE_VERSION || founder.state.proposal.as_ref() == Some(&proposal)
         };
         if let Some(undecided) = founders[1..].iter().find(|founder| !agrees(founder))
-            && !self.config.has_flaw(Flaw::BootstrapUncommitted)
+            && !injected!(self.config.flaw_set(), BootstrapUncommitted)
         {
             return Err(Delay::brief(format!(
                 "node {} has not agreed yet to bootstrap a cluster of {}: its log says what it waits for",

@@ -13,6 +13,7 @@ use super::flags::{host_pattern, memory_size, node_name, number, peer_address};
 use super::memory::cgroup_limit;
 use super::security::{Security, SecurityArgs};
 use crate::budget::BUDGET_DEFAULT;
+use crate::flaws::FlawSet;
 use crate::net::identity::Versions;
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every
@@ -121,10 +122,11 @@ pub struct ServeArgs {
     /// Stop when standard input ends: for programs that start nodes of their own
     #[arg(long, hide = true)]
     pub exit_with_stdin: bool,
-    /// Plant a flaw (only in builds with the feature `flaws`)
-    #[arg(long, hide = true, value_parser = parse_flaw)]
-    pub flaw: Vec<Flaw>,
-    /// Speak the next protocol version, too (only in builds with the feature `flaws`)
+    /// Inject a bug
+    #[cfg(feature = "flaws")]
+    #[arg(long, hide = true)]
+    pub flaw: Vec<crate::flaws::Flaw>,
+    /// Speak the next protocol version, too (only in test builds)
     #[arg(long, hide = true)]
     pub next_version: bool,
 }
@@ -153,76 +155,6 @@ impl ConflictPolicy {
             ConflictPolicy::Newest => "newest",
         }
     }
-}
-
-/// A flaw that the referee has to find (see [`crate::FLAWS`]).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Flaw {
-    /// `cp` answers linearizable reads from what this node has applied.
-    LocalReads,
-    /// `cp` acknowledges a write before it is replicated.
-    AckEarly,
-    /// `cp` makes nothing durable.
-    LostFsync,
-    /// sled's own syncs are not real, so that a power failure can damage its files.
-    RangeSyncs,
-    /// `cp` ends leases in half their time.
-    EarlyExpiry,
-    /// `cp` ends leases in three times their time.
-    LateExpiry,
-    /// `cp` measures leases by the wall clock.
-    WallClockLeases,
-    /// `cp` gives the same token to all grants, and checks none.
-    NoFencing,
-    /// `cp` lists a member twice.
-    DuplicateMember,
-    /// A leader of `cp` answers keep-alives without asking a majority.
-    KeepAliveWithoutRound,
-    /// A leader of `cp` goes on leading while its disk hangs.
-    NeverResign,
-    /// Elections get no more time with slow disks.
-    FixedElectionTime,
-    /// A forwarded keep-alive waits for a leader that has been replaced.
-    WaitForOldLeader,
-    /// A voter stands against its candidate while it writes its vote.
-    ForgetUnsavedVote,
-    /// The lease timers of `cp` go on running while the leader has no quorum.
-    ExpireDuringOutage,
-    /// A leader of `cp` appends any amount of entries that cannot be committed.
-    UnlimitedBacklog,
-    /// A leader of `cp` whose disk hangs resigns only if the others can commit under it.
-    ResignOnlyAfterCommit,
-    /// `cp` takes writes and keeps its log regardless of the space on the disk.
-    NoDiskBudget,
-    /// `ap` leaves a conflict open while the winner's home is down, and tells neither owner.
-    DoubtAbsentHome,
-    /// `ap` removes the entries of a lease that a member which is down may be keeping alive.
-    CollectAtOnce,
-    /// A node of `ap` is sure as soon as it reaches a majority.
-    SureWithMajority,
-    /// `ap` resolves each conflict in favour of the other node.
-    RemoteWins,
-    /// `ap` never tells the owner of a lease which names the lease has lost.
-    MuteLosers,
-    /// `ap` never withdraws the loser of a conflict.
-    NeverResolve,
-    /// `ap` keeps the entries that a peer has removed, when it catches up.
-    ForgetContext,
-    /// `ap` withdraws the loser of a conflict without a record of it.
-    ForgetRecords,
-    /// Both modes leave out the missed events when a watch is resumed.
-    DropOnResume,
-    /// Empty nodes bootstrap a cluster with however many nodes they see.
-    BootstrapAnyNumber,
-    /// The coordinator of a bootstrap does not wait for the commitments of the other nodes.
-    BootstrapUncommitted,
-}
-
-fn parse_flaw(text: &str) -> Result<Flaw, String> {
-    if !crate::FLAWS {
-        return Err("this build has no planted flaws".to_owned());
-    }
-    <Flaw as ValueEnum>::from_str(text, false)
 }
 
 /// The checked configuration of a node.
@@ -269,7 +201,8 @@ pub struct Config {
     /// The address at which `quorate dev` kills and starts this node.
     pub control: Option<SocketAddr>,
     pub exit_with_stdin: bool,
-    pub flaws: Vec<Flaw>,
+    #[cfg(feature = "flaws")]
+    pub flaws: Vec<crate::flaws::Flaw>,
     /// Tiny thresholds in place of the usual ones. No flag sets them.
     #[doc(hidden)]
     pub thresholds: Option<Thresholds>,
@@ -279,8 +212,11 @@ pub struct Config {
 }
 
 impl Config {
-    pub(super) fn has_flaw(&self, flaw: Flaw) -> bool {
-        crate::FLAWS && self.flaws.contains(&flaw)
+    pub(super) fn flaw_set(&self) -> FlawSet {
+        #[cfg(feature = "flaws")]
+        return self.flaws.iter().copied().collect();
+        #[cfg(not(feature = "flaws"))]
+        FlawSet::default()
     }
 
     /// Returns the number of empty nodes that bootstrap a cluster, or none if this node only joins.
@@ -383,6 +319,7 @@ impl TryFrom<ServeArgs> for Config {
             faults_enabled: args.enable_faults,
             control: args.control,
             exit_with_stdin: args.exit_with_stdin,
+            #[cfg(feature = "flaws")]
             flaws: args.flaw,
             thresholds: None,
             watch_history: usize::MAX,

@@ -18,7 +18,7 @@
 //! - [`usage`]: who uses the registries
 //! - [`client_limits`]: the limits of connections and streams
 //! - [`memory`]: how freed memory goes back to the system
-//! - [`flaws`]: wrappers that play planted flaws in test builds
+//! - `flaws`: wrappers that inject bugs, only in test builds
 
 mod bootstrap;
 mod client_limits;
@@ -26,6 +26,7 @@ mod cluster;
 pub mod config;
 mod cp_slot;
 pub mod flags;
+#[cfg(feature = "flaws")]
 pub mod flaws;
 pub mod identity;
 pub mod memory;

@@ -17,10 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::Newcomer;
 use super::cluster::{Follower, NodeView, follow_budgets, observe_usage, redial_refused};
-use super::config::{Config, Flaw, leads_to};
+use super::config::{Config, leads_to};
 use super::cp_slot::CpSlot;
 use super::flags::{default_name, host_name};
-use super::flaws;
 use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredIdentity};
 use super::monitor::Monitor;
 use super::newcomers::{self, Seed};
@@ -29,7 +28,6 @@ use super::seed_check::SeedCheck;
 use super::starts::StartsFile;
 use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
-use crate::gossip::flaws::LeaseFlaw;
 use crate::gossip::{self, GossipConfig, GossipNode};
 use crate::http::{self, ApiSlot, HttpApi, HttpState};
 use crate::metrics::{self, Meter};
@@ -104,7 +102,8 @@ impl RunningNode {
     }
 
     async fn start_parts(config: Config, world: World) -> Result<Self, NodeError> {
-        let world = flaws::wrap_world(&config, world);
+        #[cfg(feature = "flaws")]
+        let world = super::flaws::wrap_world(&config, world);
         // The files are checked before anything is made on disk.
         let meter = Meter::default();
         let mut reloader = FileReloader::new(&meter);
@@ -255,8 +254,10 @@ impl RunningNode {
             Some(_) | None => members.clone(),
         };
         let router = MessageRouter::start(cp.clone(), gossip.registry.clone(), links.clone(), receivers);
-        let (cp_registry, ap) = flaws::wrap_registries(&config.flaws, &world, &cp, gossip.registry.clone());
-        let backends = Backends { cp: cp_registry, ap, messages: Arc::new(router), cluster: view, meter };
+        let backends =
+            Backends { cp: cp.clone(), ap: gossip.registry.clone(), messages: Arc::new(router), cluster: view, meter };
+        #[cfg(feature = "flaws")]
+        let backends = super::flaws::wrap_registries(&config.flaws, &world, &cp, backends);
         let mut service = Service::new(backends).with_connections(connections);
         if let Some(credentials) = credentials {
             service = service.with_credentials(credentials);
@@ -474,17 +475,7 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / 4;
-    raft.flaws = raft::RaftFlaws {
-        keep_alive_without_round: config.flaws.contains(&Flaw::KeepAliveWithoutRound),
-        never_resign: config.flaws.contains(&Flaw::NeverResign),
-        fixed_election_time: config.flaws.contains(&Flaw::FixedElectionTime),
-        wait_for_old_leader: config.flaws.contains(&Flaw::WaitForOldLeader),
-        forget_unsaved_vote: config.flaws.contains(&Flaw::ForgetUnsavedVote),
-        expire_during_outage: config.flaws.contains(&Flaw::ExpireDuringOutage),
-        unlimited_backlog: config.flaws.contains(&Flaw::UnlimitedBacklog),
-        resign_only_after_commit: config.flaws.contains(&Flaw::ResignOnlyAfterCommit),
-        no_disk_budget: config.flaws.contains(&Flaw::NoDiskBudget),
-    };
+    raft.flaws = config.flaw_set();
     raft.remove_dead_after = config.remove_dead_after;
     raft.watch_history = config.watch_history;
     (raft.world, raft.budget) = (world.clone(), budget.clone());
@@ -505,21 +496,8 @@ fn gossip_config(config: &Config, id: NodeId, world: &World, members: &BTreeMap<
     if let Some(tiny) = config.thresholds {
         (gossip.kept_operations, gossip.page_bytes) = (tiny.kept_operations, tiny.page_bytes);
     }
-    gossip.flaws = gossip::GossipFlaws {
-        never_resolve: config.flaws.contains(&Flaw::NeverResolve),
-        transfer_without_version: config.flaws.contains(&Flaw::ForgetContext),
-        remote_wins: config.flaws.contains(&Flaw::RemoteWins),
-        mute_losers: config.flaws.contains(&Flaw::MuteLosers),
-        forget_records: config.flaws.contains(&Flaw::ForgetRecords),
-        sure_with_majority: config.flaws.contains(&Flaw::SureWithMajority),
-        leases: [
-            (Flaw::DoubtAbsentHome, LeaseFlaw::DoubtsAbsentHome),
-            (Flaw::CollectAtOnce, LeaseFlaw::CollectsAtOnce),
-        ]
-        .into_iter()
-        .find_map(|(flaw, of_leases)| config.flaws.contains(&flaw).then_some(of_leases)),
-        ..gossip::GossipFlaws::default()
-    };
+    #[cfg(feature = "flaws")]
+    super::flaws::inject_into_gossip(config, &mut gossip);
     gossip
 }
 

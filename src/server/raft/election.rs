@@ -14,11 +14,11 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::flaws::RaftFlaws;
 use super::leadership::{Contacts, ElectedLeader, KnownLeader, Leadership, Timing};
 use super::log::store::{LogStore, VoteProgress};
 use super::state_machine::Raft;
 use super::types::{TypeConfig, Vote};
+use crate::flaws::{FlawSet, injected};
 use crate::net::links::{DialError, Links, Purpose};
 use crate::world::World;
 
@@ -42,7 +42,7 @@ pub struct Elector {
     leadership: Arc<Leadership>,
     contacts: Arc<Contacts>,
     timing: Timing,
-    flaws: RaftFlaws,
+    flaws: FlawSet,
     /// The term of this node's vote when it started.
     first_term: u64,
     /// The term of the last leader whose process was found to have ended.
@@ -85,7 +85,7 @@ impl Elector {
         leadership: Arc<Leadership>,
         contacts: Arc<Contacts>,
         timing: Timing,
-        flaws: RaftFlaws,
+        flaws: FlawSet,
     ) -> Self {
         let (node, first_term) = (links.identity().node, log.stored_vote().map_or(0, |vote| vote.leader_id().term));
         Self { node, raft, log, links, leadership, contacts, timing, flaws, first_term, ended_term: AtomicU64::new(0) }
@@ -100,7 +100,7 @@ impl Elector {
         let following = |leader| ElectionPhase::Following { leader, silence };
         match self.log.vote_progress() {
             VoteProgress::Unchanged => heard.map_or(ElectionPhase::Starting, following),
-            VoteProgress::Saving(_) if self.flaws.forget_unsaved_vote => {
+            VoteProgress::Saving(_) if injected!(self.flaws, ForgetUnsavedVote) => {
                 heard.map_or(ElectionPhase::Starting, following)
             }
             VoteProgress::Saving(vote) => heard_since(vote).map_or(ElectionPhase::Saving, following),
@@ -162,7 +162,7 @@ impl Elector {
         // Without the flag openraft would stay loyal to the last leader for the longest election.
         let voting = self.raft.vote(VoteRequest { leadership_transfer: true, ..request });
         let mut response = voting.await.map_err(|e| e.to_string())?;
-        if self.flaws.fixed_election_time && began.elapsed() > self.timing.election_min {
+        if injected!(self.flaws, FixedElectionTime) && began.elapsed() > self.timing.election_min {
             response.vote_granted = false;
         }
         Ok(response)

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::disk_budget::DiskRoom;
 use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
+use crate::flaws::injected;
 
 /// Most entries whose way to the disk is timed at once.
 const SAMPLES_MAX: usize = 64;
@@ -66,7 +67,7 @@ impl RaftRegistry {
     /// The others may be unable to commit anything under this leader, because a follower that lags
     /// needs entries that only this node's disk has.
     fn successor_with_better_disk(&self) -> Option<NodeId> {
-        let hangs = self.log.sync_times().stall() >= DISK_TIMEOUT && !self.flaws.resign_only_after_commit;
+        let hangs = self.log.sync_times().stall() >= DISK_TIMEOUT && !injected!(self.flaws, ResignOnlyAfterCommit);
         let own = Some(self.disk.state().room).filter(|room| !hangs || *room == DiskRoom::Full);
         if own.is_some_and(DiskRoom::fits_snapshot) || self.leadership.quorum_room(None) <= own {
             return None;

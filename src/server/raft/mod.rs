@@ -27,7 +27,6 @@
 //! - [`backup`]: the table in a file, and a data directory made from one
 //! - [`node`]: configuration, start, status and stop
 //! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
-//! - [`flaws`]: switches for planted flaws
 
 pub mod backlog;
 pub mod backup;
@@ -35,7 +34,6 @@ pub mod batcher;
 pub mod disk_budget;
 pub mod election;
 pub mod encoding;
-pub mod flaws;
 pub mod forward;
 pub mod heartbeat;
 pub mod leadership;
@@ -60,7 +58,6 @@ pub mod trim;
 pub mod types;
 pub mod watch;
 
-pub use flaws::RaftFlaws;
 pub use leadership::Timing;
 pub use log::durable::RaftStartError;
 pub use node::{RaftConfig, RaftNode, start};

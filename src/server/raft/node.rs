@@ -19,7 +19,6 @@ use super::backlog::Backlog;
 use super::backup::BackupDraft;
 use super::disk_budget::DiskBudget;
 use super::election::Elector;
-use super::flaws::RaftFlaws;
 use super::forward::{self, Forwarder};
 use super::leadership::{Contacts, LeaderStatus, Leadership, Timing, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
@@ -42,6 +41,7 @@ use super::watch::{WatchSource, cluster_hash};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::feed::Feed;
+use crate::flaws::{FlawSet, injected};
 use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
 use crate::net::links::{Links, Purpose};
@@ -92,7 +92,7 @@ pub struct RaftConfig {
     pub log_limits: LogLimits,
     pub world: World,
     pub meter: Meter,
-    pub flaws: RaftFlaws,
+    pub flaws: FlawSet,
 }
 
 impl RaftConfig {
@@ -116,7 +116,7 @@ impl RaftConfig {
             log_limits: LogLimits::default(),
             world: World::system(),
             meter: Meter::default(),
-            flaws: RaftFlaws::default(),
+            flaws: FlawSet::default(),
         }
     }
 }
@@ -330,7 +330,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     tasks.push(updating_status);
     tasks.push(tokio::spawn(elector.run(config.world.clone(), leader_disconnected)).abort_handle());
     tasks.push(tokio::spawn(registry.clone().send_heartbeats()).abort_handle());
-    if !config.flaws.never_resign {
+    if !injected!(config.flaws, NeverResign) {
         tasks.push(tokio::spawn(registry.clone().resign_when_disk_lags()).abort_handle());
     }
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());

@@ -19,7 +19,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::backlog::{BACKLOG_BYTES_MAX, Backlog, ProposalPermit};
 use super::disk_budget::{DiskBudget, DiskRoom};
-use super::flaws::RaftFlaws;
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
 use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
@@ -32,6 +31,7 @@ use super::types::{Proposal, version_of};
 use super::watch::{RaftWatch, WatchSource};
 use crate::budget::Budget;
 use crate::cluster::MembershipChange;
+use crate::flaws::{FlawSet, injected};
 use crate::net::identity::NextVersion;
 use crate::net::links::Links;
 use crate::net::rpc::RpcError;
@@ -80,7 +80,7 @@ pub struct RaftRegistry {
     pub(super) disk: DiskBudget,
     /// The room on the disks of a quorum as of the last heartbeat, if a quorum has working disks.
     pub(super) quorum_room: std::sync::Mutex<Option<DiskRoom>>,
-    pub(super) flaws: RaftFlaws,
+    pub(super) flaws: FlawSet,
     pub(super) watches: WatchSource,
     pub(super) contacts: Arc<Contacts>,
     pub(super) timing: Timing,
@@ -99,6 +99,7 @@ impl RaftRegistry {
     }
 
     /// Returns a copy of the table, if this node believes that it leads.
+    #[cfg(feature = "flaws")]
     pub(crate) fn table_if_leading(&self) -> Option<super::table::Table> {
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())
     }
@@ -573,7 +574,7 @@ impl RaftRegistry {
             match request {
                 ForwardRequest::Command { .. } => sleep(self.timing.election_min / 2).await,
                 ForwardRequest::TransferLead { .. } => sleep(self.timing.election_max).await,
-                ForwardRequest::KeepAlive(_) if self.flaws.wait_for_old_leader => std::future::pending().await,
+                ForwardRequest::KeepAlive(_) if injected!(self.flaws, WaitForOldLeader) => std::future::pending().await,
                 ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {}
             }
         };
@@ -602,7 +603,7 @@ impl RaftRegistry {
             ForwardRequest::Command { proposal } => {
                 self.check_version(&proposal)?;
                 let permit = self.admit_to_log(&proposal, deadline).await?;
-                let permit = Some(permit).filter(|_| !self.flaws.unlimited_backlog);
+                let permit = Some(permit).filter(|_| !injected!(self.flaws, UnlimitedBacklog));
                 until_deadline(deadline, self.proposals.call((proposal, permit))).await.map(ForwardReply::Applied)
             }
             ForwardRequest::TransferLead { to } => {

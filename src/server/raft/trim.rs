@@ -10,12 +10,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
 
 use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskRoom, LOG_LIMIT_MIN};
-use super::flaws::RaftFlaws;
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::{Raft, StateView};
 use super::types::LogId;
+use crate::flaws::{FlawSet, injected};
 
 /// How often the length of a quiet log is checked.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ pub struct Trimmer {
     pub bytes_max: u64,
     pub view: StateView,
     pub disk: DiskBudget,
-    pub flaws: RaftFlaws,
+    pub flaws: FlawSet,
     pub slow_followers: Arc<SlowFollowers>,
 }
 
@@ -162,7 +162,7 @@ impl Trimmer {
     /// Brings the state of the disk up to date, and returns the most bytes that the log may have.
     pub async fn measure_disk(&self) -> u64 {
         let usage = self.disk.measure().await;
-        if self.flaws.no_disk_budget {
+        if injected!(self.flaws, NoDiskBudget) {
             self.disk.set(BudgetState { usage, ..self.disk.state() });
             return u64::MAX;
         }

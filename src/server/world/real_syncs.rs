@@ -19,19 +19,19 @@
 use std::ffi::{CStr, OsStr, c_char, c_int, c_uint};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
 use super::disk::Disk;
-use super::sled::{KEEPS_RANGE_SYNCS, is_unfinished_index};
+use super::sled::is_unfinished_index;
 use super::system_disk::SystemDisk;
 
 /// Makes the whole file durable, which includes all that the original function promises. Returns 0,
 /// or -1 with an `errno`.
 #[unsafe(no_mangle)]
-extern "C" fn sync_file_range(file: c_int, offset: i64, len: i64, flags: c_uint) -> c_int {
-    if crate::FLAWS && KEEPS_RANGE_SYNCS.load(Ordering::Relaxed) {
+extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_uint) -> c_int {
+    #[cfg(feature = "flaws")]
+    if super::sled::KEEPS_RANGE_SYNCS.load(std::sync::atomic::Ordering::Relaxed) {
         // SAFETY: the call takes no pointer.
-        return unsafe { libc::syscall(libc::SYS_sync_file_range, file, offset, len, flags) } as c_int;
+        return unsafe { libc::syscall(libc::SYS_sync_file_range, file, _offset, _len, _flags) } as c_int;
     }
     // SAFETY: the call takes no pointer, and fails if the descriptor is not open.
     unsafe { libc::fdatasync(file) }

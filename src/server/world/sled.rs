@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::path::Path;
 use std::sync::Once;
+#[cfg(feature = "flaws")]
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -29,7 +30,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The file with sled's settings. sled writes it when it is missing, and never syncs it.
 const SETTINGS_FILE: &str = "conf";
 
-/// Injects a bug into the whole process: sled's syncs are not made real (see [`crate::FLAWS`]).
+/// Injects a bug into the whole process: sled's syncs are not made real.
+#[cfg(feature = "flaws")]
 pub static KEEPS_RANGE_SYNCS: AtomicBool = AtomicBool::new(false);
 
 /// A database of one tree. The tree's handle is dropped first.

@@ -1,5 +1,4 @@
-//! Planted flaws that are played from outside the registries. Without [`crate::FLAWS`] nothing is
-//! wrapped, and the compiler drops the wrappers.
+//! Injects bugs from outside the registries. Only test builds compile this directory.
 //!
 //! - [`registry`]: wrong calls and wrong answers
 //! - [`wall_clock`]: leases that end when the clock is set forward
@@ -14,35 +13,56 @@ use std::sync::atomic::Ordering;
 
 use self::disk::UnsyncedLog;
 use self::registry::FlawedRegistry;
-use super::config::{Config, Flaw};
+use super::config::Config;
 use super::cp_slot::CpSlot;
-use crate::registry::Registry;
+use crate::flaws::Flaw;
+use crate::gossip::flaws::LeaseFlaw;
+use crate::gossip::{GossipConfig, GossipFlaws};
+use crate::service::Backends;
 use crate::world::World;
 use crate::world::sled::KEEPS_RANGE_SYNCS;
 
 /// Returns the world as a node with these flaws sees it.
 pub fn wrap_world(config: &Config, world: World) -> World {
-    if config.has_flaw(Flaw::RangeSyncs) || config.has_flaw(Flaw::LostFsync) {
+    if config.flaws.contains(&Flaw::RangeSyncs) || config.flaws.contains(&Flaw::LostFsync) {
         KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
     }
-    if !config.has_flaw(Flaw::LostFsync) {
+    if !config.flaws.contains(&Flaw::LostFsync) {
         return world;
     }
     World { disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }), ..world }
 }
 
 /// Returns `cp` and `ap` as the callers of a node with these flaws see them.
-pub fn wrap_registries(
-    flaws: &[Flaw],
-    world: &World,
-    cp: &Arc<CpSlot>,
-    ap: Arc<dyn Registry>,
-) -> (Arc<dyn Registry>, Arc<dyn Registry>) {
-    let Some(cp) = cp.get().filter(|_| crate::FLAWS && !flaws.is_empty()).map(|cp| cp.registry.clone()) else {
-        return (cp.clone(), ap);
+pub fn wrap_registries(flaws: &[Flaw], world: &World, cp: &Arc<CpSlot>, backends: Backends) -> Backends {
+    let Some(cp) = cp.get().filter(|_| !flaws.is_empty()).map(|cp| cp.registry.clone()) else {
+        return backends;
     };
     if flaws.contains(&Flaw::WallClockLeases) {
         tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), world.clock.clone()));
     }
-    (Arc::new(FlawedRegistry::cp(cp, flaws)), Arc::new(FlawedRegistry::ap(ap, flaws)))
+    Backends {
+        cp: Arc::new(FlawedRegistry::cp(cp, flaws)),
+        ap: Arc::new(FlawedRegistry::ap(backends.ap, flaws)),
+        ..backends
+    }
+}
+
+/// Passes on the bugs that have their hooks in the core of `ap`.
+pub fn inject_into_gossip(config: &Config, gossip: &mut GossipConfig) {
+    gossip.flaws = GossipFlaws {
+        never_resolve: config.flaws.contains(&Flaw::NeverResolve),
+        transfer_without_version: config.flaws.contains(&Flaw::ForgetContext),
+        remote_wins: config.flaws.contains(&Flaw::RemoteWins),
+        mute_losers: config.flaws.contains(&Flaw::MuteLosers),
+        forget_records: config.flaws.contains(&Flaw::ForgetRecords),
+        sure_with_majority: config.flaws.contains(&Flaw::SureWithMajority),
+        leases: [
+            (Flaw::DoubtAbsentHome, LeaseFlaw::DoubtsAbsentHome),
+            (Flaw::CollectAtOnce, LeaseFlaw::CollectsAtOnce),
+        ]
+        .into_iter()
+        .find_map(|(flaw, of_leases)| config.flaws.contains(&flaw).then_some(of_leases)),
+        ..GossipFlaws::default()
+    };
 }

@@ -10,7 +10,7 @@ use quorate_api::{
 };
 use tokio::time::{Instant, timeout};
 
-use crate::node::config::Flaw;
+use crate::flaws::Flaw;
 use crate::raft::RaftRegistry;
 use crate::raft::table::Events;
 use crate::registry::{

@@ -12,8 +12,8 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::timers::{LeaseClock, LeaseTimers, RETRY};
+use crate::flaws::{FlawSet, injected};
 use crate::metrics::Counter;
-use crate::raft::RaftFlaws;
 use crate::raft::leadership::{Leadership, ServerMetrics, Timing};
 use crate::raft::log::store::LogStore;
 use crate::raft::propose::note;
@@ -32,7 +32,7 @@ pub struct LeaseExpiry {
     pub leadership: Arc<Leadership>,
     pub log: LogStore,
     pub timing: Timing,
-    pub flaws: RaftFlaws,
+    pub flaws: FlawSet,
 }
 
 impl LeaseExpiry {
@@ -91,7 +91,7 @@ impl LeaseExpiry {
                 changed = metrics.changed() => if changed.is_err() { return },
                 () = sleep_until(look) => {
                     looked = Instant::now();
-                    has_quorum = self.flaws.expire_during_outage || self.follow_quorum(&mut quorum_seen, looked);
+                    has_quorum = injected!(self.flaws, ExpireDuringOutage) || self.follow_quorum(&mut quorum_seen, looked);
                     let due = if has_quorum && expiring.is_none() { self.due(leadership, looked) } else { Vec::new() };
                     if !due.is_empty() {
                         expiring = Some(Box::pin(self.expire(leadership, due)));

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::timers::{LeaseClock, TimerState};
+use crate::flaws::{FlawSet, injected};
 use crate::net::batch_timer::BatchTimer;
-use crate::raft::RaftFlaws;
 use crate::raft::batcher::{BatchLimits, Batcher};
 use crate::raft::forward::{ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, ids_of};
 use crate::raft::leadership::{KnownLeader, Leadership};
@@ -35,7 +35,7 @@ pub struct LeaseRenewer {
     pub reads: Arc<Reads>,
     pub clock: Arc<LeaseClock>,
     pub leadership: Arc<Leadership>,
-    pub flaws: RaftFlaws,
+    pub flaws: FlawSet,
 }
 
 /// A round of keep-alives at its beginning.
@@ -69,7 +69,7 @@ impl LeaseRenewer {
 
     /// Keeps the leases of all callers alive. Returns a reply for each, or one failure for all.
     async fn keep(&self, callers: &[KeepAlive]) -> Result<Vec<ForwardReply>, CommandFailure> {
-        if !self.leadership.has_quorum() && !self.flaws.keep_alive_without_round {
+        if !self.leadership.has_quorum() && !injected!(self.flaws, KeepAliveWithoutRound) {
             return Err(CommandFailure::NotApplied(FailureReason::NoQuorum));
         }
         let mut clock_changed = self.clock.subscribe();
@@ -83,7 +83,8 @@ impl LeaseRenewer {
                 wait(&mut clock_changed).await;
                 continue;
             };
-            let counts = self.flaws.keep_alive_without_round || (!round.expiring && self.confirm(&round).await?);
+            let counts =
+                injected!(self.flaws, KeepAliveWithoutRound) || (!round.expiring && self.confirm(&round).await?);
             if counts && let Some(replies) = self.replies(&round, callers) {
                 return Ok(replies);
             }
@@ -143,7 +144,8 @@ impl LeaseRenewer {
                     Err(refusal) => return Some(Err(refusal)),
                 };
                 let is_running = timers.state(facts.number) == TimerState::Running;
-                if !round.moved.contains(&facts.number) || !(is_running || self.flaws.keep_alive_without_round) {
+                if !round.moved.contains(&facts.number) || !(is_running || injected!(self.flaws, KeepAliveWithoutRound))
+                {
                     return None;
                 }
                 Some(Ok(state.table.keep_alive_reply(&facts, tokens)))

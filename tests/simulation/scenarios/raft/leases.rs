@@ -9,7 +9,7 @@ use quorate_api::{
     Token,
 };
 use quorate_server::internals::flaws::Flaw;
-use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, RaftFlaws, Step};
+use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
 use test_support::clusters::raft::{Cluster, command_call};
 use test_support::clusters::raft_leases::{KeepAliveResult, create, execute, id, keep, keep_all, status};
@@ -246,10 +246,10 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
 }
 
 /// Returns how a leader that has just been cut off answers a keep-alive.
-async fn cut_off(test: &Process, flaws: RaftFlaws) -> Result<KeepAliveResult, CommandFailure> {
-    let flawed = |config: &mut RaftConfig| config.flaws.keep_alive_without_round = true;
+async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, CommandFailure> {
+    let flawed = |config: &mut RaftConfig| config.flaws = [Flaw::KeepAliveWithoutRound].into_iter().collect();
     let sound = |_: &mut RaftConfig| {};
-    let cluster = start_tuned(test, 3, if flaws.keep_alive_without_round { flawed } else { sound }).await;
+    let cluster = start_tuned(test, 3, if is_flawed { flawed } else { sound }).await;
     let leader = cluster.leader().await;
     execute(&cluster, leader, create("l", 60_000)).await;
     assert!(keep(&cluster, leader, "l").await.is_ok());
@@ -262,7 +262,7 @@ async fn cut_off(test: &Process, flaws: RaftFlaws) -> Result<KeepAliveResult, Co
 
 #[test]
 fn a_leader_that_is_cut_off_keeps_no_lease_alive() {
-    simulated(async |_, test| match cut_off(&test, RaftFlaws::default()).await {
+    simulated(async |_, test| match cut_off(&test, false).await {
         Err(
             CommandFailure::NotApplied(FailureReason::NoLeader | FailureReason::NoQuorum) | CommandFailure::Unknown(_),
         ) => {}
@@ -273,8 +273,7 @@ fn a_leader_that_is_cut_off_keeps_no_lease_alive() {
 #[test]
 fn the_planted_keep_alive_without_a_round_is_answered_by_a_leader_that_is_cut_off() {
     simulated(async |_, test| {
-        let flaws = RaftFlaws { keep_alive_without_round: true, ..RaftFlaws::default() };
-        assert!(matches!(cut_off(&test, flaws).await, Ok(Ok(_))));
+        assert!(matches!(cut_off(&test, true).await, Ok(Ok(_))));
     });
 }
 
