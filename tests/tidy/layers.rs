@@ -70,6 +70,7 @@ const FLAT: &[&str] = &["client", "cli", "main", "patches"];
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ("api/", IO, "it has no I/O"),
     ("server/raft/table/", IO, "replicas would differ if anything but the log decided"),
+    ("server/raft/election/machine.rs", &["async", "::now", ".elapsed()", "World"], "its driver does the I/O"),
     ("server/raft/state_machine.rs", CLOCKS, "replicas would differ if anything but the log decided"),
     ("server/gossip/crdt/", IO, "it has no I/O"),
     ("server/gossip/crdt/", &["super::super::"], "the replicated state knows no peers and no time"),

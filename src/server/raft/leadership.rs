@@ -200,20 +200,15 @@ impl Leadership {
         membership.membership().get_joint_config().iter().filter_map(of).min()
     }
 
-    /// Writes the report for the next heartbeats. Returns false if this node does not lead.
-    pub fn prepare_heartbeat(&self, own_stall: Duration) -> bool {
-        let (KnownLeader::ThisNode, term) = self.current() else {
-            // These would be out of date when this node leads again.
-            self.contacts.state().rooms.clear();
-            return false;
-        };
+    /// Writes the report for the next heartbeats, if this node leads.
+    pub fn prepare_heartbeat(&self, own_stall: Duration) {
+        let (KnownLeader::ThisNode, term) = self.current() else { return };
         self.contacts.note_leader(ElectedLeader { term, node: self.node });
         let mut stalls = self.contacts.follower_stalls(self.timing.election_max * 2);
         stalls.push((self.node, own_stall));
         stalls.retain(|(_, stall)| *stall >= self.timing.election_max);
         let stalls_ms = stalls.into_iter().map(|(node, stall)| (node, stall.as_millis() as u64)).collect();
         self.contacts.set_report(LeaderReport { has_majority: self.has_majority(), stalls_ms });
-        true
     }
 
     /// Returns how old this node's state may be. None means that it has not caught up with a leader
@@ -378,6 +373,10 @@ impl Contacts {
     /// Notes the room on a follower's disk.
     pub fn heard_room(&self, peer: NodeId, room: DiskRoom) {
         self.state().rooms.insert(peer, room);
+    }
+
+    pub fn forget_rooms(&self) {
+        self.state().rooms.clear();
     }
 
     fn has_hanging_disk(&self, follower: NodeId) -> bool {

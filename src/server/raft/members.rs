@@ -191,13 +191,9 @@ impl RaftRegistry {
         }
         let roster = self.view.roster().borrow().clone();
         if let Some(successor) = self.best_successor(&roster) {
-            self.resign_to(successor, deadline).await;
+            let change = MembershipChange::Lead { node: Some(successor) };
+            let _ = self.transfer_lead(successor, &change, deadline).await;
         }
-    }
-
-    /// Transfers the lead to this voter. Ends by the deadline.
-    pub(super) async fn resign_to(&self, successor: NodeId, deadline: Instant) {
-        let _ = self.transfer_lead(successor, &MembershipChange::Lead { node: Some(successor) }, deadline).await;
     }
 
     /// Finishes changes that a former leader left unfinished. Runs until the node stops.
@@ -331,7 +327,8 @@ impl RaftRegistry {
 
     /// Returns the index of the first entry that a node lacks, as far as this leader knows.
     fn next_of(&self, node: NodeId) -> u64 {
-        let metrics = self.raft.metrics().borrow_watched().clone();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
         let matched = metrics.replication.as_ref().and_then(|all| all.get(&node).cloned()).flatten();
         matched.map_or(0, |matched| matched.index() + 1)
     }
@@ -349,7 +346,7 @@ impl RaftRegistry {
     }
 
     /// Returns the voter that would be the best next leader.
-    fn best_successor(&self, roster: &Roster) -> Option<NodeId> {
+    pub(super) fn best_successor(&self, roster: &Roster) -> Option<NodeId> {
         let others = roster.voters().into_iter().filter(|voter| *voter != self.node && self.is_prepared(*voter));
         others.min_by_key(|voter| (self.lag(*voter), self.disk_stall(*voter)))
     }

@@ -17,8 +17,7 @@
 //! - [`watch`]: changes as they happen
 //! - [`lease`]: keeps leases alive and ends them
 //! - [`leadership`]: who leads, and whether this node hears the leader
-//! - [`election`]: when this node stands for election, and when it refuses its vote
-//! - [`heartbeat`]: the leader's heartbeats, and when it resigns
+//! - [`election`]: when this node campaigns, votes, sends heartbeats and resigns
 //! - [`staleness`]: how old this node's state may be
 //! - [`members`]: adds and removes nodes
 //! - [`snapshot`] and [`snapshot_format`]: the whole table on disk
@@ -35,7 +34,6 @@ pub mod disk_budget;
 pub mod election;
 pub mod encoding;
 pub mod forward;
-pub mod heartbeat;
 pub mod leadership;
 pub mod lease;
 pub mod log;

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use super::backlog::Backlog;
 use super::backup::BackupDraft;
 use super::disk_budget::DiskBudget;
-use super::election::Elector;
+use super::election::driver::Elector;
 use super::forward::{self, Forwarder};
 use super::leadership::{Contacts, LeaderStatus, Leadership, Timing, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
@@ -41,7 +41,7 @@ use super::watch::{WatchSource, cluster_hash};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::feed::Feed;
-use crate::flaws::{FlawSet, injected};
+use crate::flaws::FlawSet;
 use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
 use crate::net::links::{Links, Purpose};
@@ -298,18 +298,8 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         slow_followers: slow_followers.clone(),
     };
     trimmer.measure_disk().await;
-    let (disconnected, leader_disconnected) = watch::channel(None);
-    let (log, leadership) = (registry.log.clone(), registry.leadership.clone());
-    let elector = Elector::new(
-        raft.clone(),
-        log.clone(),
-        links.clone(),
-        leadership,
-        contacts.clone(),
-        config.timing,
-        config.flaws,
-    );
-    let elector = Arc::new(elector);
+    let log = registry.log.clone();
+    let elector = Arc::new(Elector::new(registry.clone()));
     let server = RpcServer {
         links: links.clone(),
         raft: raft.clone(),
@@ -319,7 +309,6 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         contacts: contacts.clone(),
         timing: config.timing,
         snapshots: snapshots.clone(),
-        disconnected,
     };
     let mut tasks = incoming.map(|links| tokio::spawn(server.clone().serve(links)).abort_handle()).to_vec();
     let answering = registry.clone();
@@ -328,11 +317,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         async move { registry.answer_peer(ask, deadline).await }
     };
     tasks.push(updating_status);
-    tasks.push(tokio::spawn(elector.run(config.world.clone(), leader_disconnected)).abort_handle());
-    tasks.push(tokio::spawn(registry.clone().send_heartbeats()).abort_handle());
-    if !injected!(config.flaws, NeverResign) {
-        tasks.push(tokio::spawn(registry.clone().resign_when_disk_lags()).abort_handle());
-    }
+    tasks.push(tokio::spawn(elector.run()).abort_handle());
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());
     tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
     tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.world.clone())).abort_handle());
@@ -387,12 +372,12 @@ async fn open(
     config.world.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
 }
 
-fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, RaftStartError> {
+pub(super) fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, RaftStartError> {
     let ms = |duration: Duration| duration.as_millis() as u64;
     let timing = &config.timing;
     let raft = Config {
         cluster_name,
-        // We send heartbeats and stand for election ourselves, see `heartbeat` and `election`. So
+        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains. So
         // these times only say how long openraft waits for the answer to a heartbeat or a vote.
         enable_tick: false,
         heartbeat_interval: ms(timing.election_max * 3 / 2),

@@ -138,6 +138,16 @@ impl RaftRegistry {
         Ok((permit?, room))
     }
 
+    /// Computes the room of a quorum, so that each command does not have to.
+    pub(super) fn refresh_quorum_room(&self) {
+        let room = self.leadership.quorum_room(Some(self.disk.state().room));
+        *self.quorum_room.lock().expect("no panic while held") = room;
+        if self.leadership.leader() != KnownLeader::ThisNode {
+            // The followers' reports would be out of date when this node leads again.
+            self.contacts.forget_rooms();
+        }
+    }
+
     fn disk_room(&self) -> DiskRoom {
         // The room of a quorum is unknown during an outage, and for one heartbeat after it.
         self.quorum_room.lock().expect("no panic while held").unwrap_or_else(|| self.disk.state().room)

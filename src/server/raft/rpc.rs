@@ -12,11 +12,12 @@ use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use quorate_api::NodeId;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::disk_budget::DiskBudget;
-use super::election::{Elector, PeerProcess};
+use super::election::driver::Elector;
+use super::election::machine::PeerProcess;
 use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
 use super::log::store::LogStore;
 use super::message::{
@@ -47,8 +48,6 @@ pub struct RpcServer {
     pub timing: Timing,
     /// Receives the leader's snapshots.
     pub snapshots: Arc<SnapshotStore>,
-    /// The leader that closed a connection last.
-    pub disconnected: watch::Sender<Option<PeerProcess>>,
 }
 
 impl RpcServer {
@@ -62,10 +61,10 @@ impl RpcServer {
     }
 
     async fn serve_until_closed(self, link: Link) {
-        let peer = PeerProcess { node: link.peer, run: link.peer_run };
+        let peer = PeerProcess { node: link.peer, incarnation: link.peer_run };
         self.serve_link(link).await;
         if self.contacts.leader().is_some_and(|leader| leader.node == peer.node) {
-            self.disconnected.send_replace(Some(peer));
+            self.elector.leader_disconnected(peer);
         }
     }
 
@@ -162,7 +161,7 @@ impl RpcServer {
                 self.raft.append_entries(request).await.map_or_else(|e| refused(&e), RaftResponse::Append)
             }
             RaftRequest::Other(SmallRequest::Vote(request)) => {
-                self.elector.vote(request).await.map_or_else(RaftResponse::Refused, RaftResponse::Vote)
+                self.elector.vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
             }
             RaftRequest::Other(SmallRequest::PreVote(request)) => RaftResponse::Vote(self.elector.pre_vote(&request)),
             RaftRequest::Other(SmallRequest::Transfer(request)) => {

@@ -1,0 +1,201 @@
+//! Connects the [`ElectionMachine`] to openraft, the clock and the network.
+//!
+//! openraft has a *leader lease*: after a leader's message, a follower neither votes nor campaigns
+//! for `election_timeout_max`. We set that to seconds, so that a vote can wait for a slow disk.
+//! Only a leadership transfer bypasses the lease, so both [`Elector::vote`] and [`campaign`] pose
+//! as one. That is safe because none of our reads relies on the lease (protocol C8).
+
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use quorate_api::NodeId;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::machine::{
+    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess, PreVoteDecision, ProbeResult,
+};
+use crate::flaws::injected;
+use crate::net::links::{DialError, Purpose};
+use crate::raft::leadership::KnownLeader;
+use crate::raft::log::store::VoteProgress;
+use crate::raft::registry::RaftRegistry;
+use crate::raft::state_machine::Raft;
+use crate::raft::types::{TypeConfig, Vote};
+
+/// The pause before a probe connects again after an error. The leader's process may be exiting.
+const REDIAL_PAUSE: Duration = Duration::from_millis(5);
+
+/// The driver of one node's [`ElectionMachine`].
+pub struct Elector {
+    registry: Arc<RaftRegistry>,
+    machine: Mutex<ElectionMachine>,
+    disconnected: watch::Sender<Option<PeerProcess>>,
+}
+
+impl Elector {
+    pub fn new(registry: Arc<RaftRegistry>) -> Self {
+        let view = observe(&registry);
+        let machine = ElectionMachine::new(registry.node, registry.timing, &view, registry.world.jitter());
+        Self { registry, machine: Mutex::new(machine), disconnected: watch::Sender::new(None) }
+    }
+
+    fn machine(&self) -> MutexGuard<'_, ElectionMachine> {
+        self.machine.lock().expect("no panic while held")
+    }
+
+    /// Reports that the leader has closed a connection.
+    pub fn leader_disconnected(&self, leader: PeerProcess) {
+        self.disconnected.send_replace(Some(leader));
+    }
+
+    pub fn pre_vote(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+        let view = observe(&self.registry);
+        let decision = self.machine().pre_vote(request.vote, request.last_log_id, &view);
+        if decision == PreVoteDecision::GrantAndYield {
+            self.registry.contacts.give_way();
+        }
+        VoteResponse::new(view.stored_vote, view.last_log_id, decision != PreVoteDecision::Reject)
+    }
+
+    /// Responds to a vote request, once a granted vote is on disk. Fails if openraft has stopped.
+    pub async fn vote(
+        &self,
+        request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+        let RaftRegistry { raft, timing, flaws, .. } = &*self.registry;
+        let view = observe(&self.registry);
+        if !self.machine().admits_vote(request.leadership_transfer, &view) {
+            return Ok(VoteResponse::new(view.stored_vote, view.last_log_id, false));
+        }
+
+        let mut response = raft.vote(VoteRequest { leadership_transfer: true, ..request }).await?;
+        if injected!(*flaws, FixedElectionTime) && view.now.elapsed() > timing.election_min {
+            response.vote_granted = false;
+        }
+        Ok(response)
+    }
+
+    /// Steps the state machine and executes its effects, until openraft stops.
+    pub async fn run(self: Arc<Self>) -> Result<(), Fatal<TypeConfig>> {
+        let RaftRegistry { node, raft, leadership, world, flaws, .. } = &*self.registry;
+        let mut raft_changes = raft.server_metrics();
+        let mut disconnected = self.disconnected.subscribe();
+        let mut probes = FuturesUnordered::new();
+        let mut input = ElectionInput::Tick;
+        loop {
+            self.registry.refresh_quorum_room();
+            let view = observe(&self.registry);
+            let effects = self.machine().step(input, &view, || world.jitter());
+            let next_tick = self.machine().next_tick(&view);
+
+            for effect in effects {
+                match effect {
+                    ElectionEffect::Probe(leader) => probes.push(self.probe(leader)),
+                    ElectionEffect::Campaign => campaign(raft, *node, view.stored_vote).await?,
+                    ElectionEffect::SendHeartbeats => {
+                        leadership.prepare_heartbeat(view.disk_stall);
+                        raft.trigger().heartbeat().await?;
+                    }
+                    ElectionEffect::ResignTo(_) if injected!(*flaws, NeverResign) => {}
+                    ElectionEffect::ResignTo(successor) => raft.trigger().transfer_leader(successor).await?,
+                }
+            }
+
+            input = tokio::select! {
+                Some(result) = probes.next() => ElectionInput::Probed(result),
+                Ok(()) = disconnected.changed() => {
+                    let peer = disconnected.borrow_and_update().expect("a change names a peer");
+                    ElectionInput::Disconnected(peer)
+                }
+                changed = raft_changes.changed() => match changed {
+                    Ok(()) => ElectionInput::RaftChanged,
+                    Err(_) => return Ok(()),
+                },
+                () = sleep_until(next_tick) => ElectionInput::Tick,
+            };
+        }
+    }
+
+    async fn probe(&self, leader: NodeId) -> ProbeResult {
+        let RaftRegistry { leadership, links, timing, .. } = &*self.registry;
+        let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
+        let deadline = Instant::now() + timing.election_min;
+        while let Ok(dialled) = timeout_at(deadline, links.dial(leader, &address, Purpose::Probe)).await {
+            match dialled {
+                Ok(link) => return ProbeResult::Accepted { incarnation: link.peer_run },
+                Err(DialError::Refused(_)) => return ProbeResult::Inconclusive,
+                Err(DialError::Unreachable(e)) if e.kind() == ErrorKind::ConnectionRefused => {
+                    return ProbeResult::PortClosed;
+                }
+                // `timeout_at` does not fail a future that is ready, such as an immediate error.
+                Err(DialError::Unreachable(_)) if Instant::now() >= deadline => break,
+                Err(DialError::Unreachable(_)) => sleep(REDIAL_PAUSE).await,
+            }
+        }
+        ProbeResult::TimedOut
+    }
+}
+
+/// Makes openraft request pre-votes, regardless of its leader lease.
+pub(super) async fn campaign(raft: &Raft, node: NodeId, stored_vote: Vote) -> Result<(), Fatal<TypeConfig>> {
+    // A transfer from the leader to itself ends the lease, and has no other effect. A transfer to
+    // this node would skip the pre-vote.
+    let leader = stored_vote.leader_id().voted_for;
+    if leader != node {
+        let _ = raft.handle_transfer_leader(TransferLeaderRequest::new(stored_vote, leader, None)).await?;
+    }
+    raft.trigger().elect(true).await
+}
+
+/// Collects the facts about a node. None of them waits for the disk or for openraft's task.
+fn observe(registry: &RaftRegistry) -> ElectionView {
+    let RaftRegistry { node, raft, log, leadership, contacts, flaws, .. } = registry;
+    let membership = raft.server_metrics().borrow_watched().membership_config.clone();
+    let leads = leadership.leader() == KnownLeader::ThisNode;
+    ElectionView {
+        voters: membership.membership().voter_ids().collect(),
+        last_leader: contacts.leader(),
+        leader_silence: contacts.leader_silence(),
+        stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
+        vote_progress: match log.vote_progress() {
+            VoteProgress::Saving(_) if injected!(*flaws, ForgetUnsavedVote) => VoteProgress::Unchanged,
+            progress => progress,
+        },
+        last_log_id: log.last(),
+        disk_stall: log.stall(),
+        leading: leads.then(|| observe_leader(registry)),
+        now: Instant::now(),
+    }
+}
+
+fn observe_leader(registry: &RaftRegistry) -> LeaderView {
+    let RaftRegistry { node, raft, log, leadership, flaws, .. } = registry;
+    let roster = registry.view.roster().borrow().clone();
+    let committed = raft.metrics().borrow_watched().cluster_committed;
+    let durable_end = *log.durable().borrow();
+
+    let others = roster.voters().into_iter().filter(|id| id != node);
+    let mut followers = others.map(|id| (id, leadership.follower_room(id))).collect::<Vec<_>>();
+    // The key is cached because a lag can change during the sort.
+    followers.sort_by_cached_key(|(id, _)| registry.lag(*id));
+
+    LeaderView {
+        has_quorum: leadership.has_majority(),
+        committed_index: committed.map(|committed| committed.index()),
+        durable_end,
+        sync_stall: match log.sync_times().stall() {
+            _ if injected!(*flaws, ResignOnlyAfterCommit) => Duration::ZERO,
+            stall => stall,
+        },
+        own_room: registry.disk.state().room,
+        others_room: leadership.quorum_room(None),
+        followers,
+        best_successor: registry.best_successor(&roster),
+    }
+}

@@ -1,0 +1,503 @@
+//! Decides when a node campaigns, votes, sends heartbeats and resigns (protocol C13 to C15).
+//!
+//! openraft keeps elections *safe*: it stores one vote for each term, compares logs and counts
+//! the quorum. This file decides their *timing*, so a mistake here costs availability and no data.
+//! openraft's own timers are off, because they use one timeout for three things: how long a leader
+//! may be silent, how long a voter rejects other candidates, and how long a vote may take. The
+//! first two must be short, and the third must outlast a slow disk.
+//!
+//! ```text
+//!              wins a pre-vote, or grants a vote          on disk         wins
+//!   any phase ──────────────────────────────────▶ Saving ────────▶ Voted ─────▶ Leading
+//!
+//!              hears a leader of its own term, or of a later one
+//!   any phase ────────────────────────────────────────────────────────────────▶ Following
+//! ```
+//!
+//! With the default [`Timing`] (`heartbeat` 100 ms, `election_min` 400 ms, `election_max` 800 ms),
+//! a failover goes like this:
+//!
+//! 1. A follower *probes* the leader's port when the leader closes a connection, or has been
+//!    silent for 600 ms. If the probe fails, the followers campaign in the order of their ids. If
+//!    it succeeds, the leader is only busy, and they wait for 1,200 to 1,600 ms of silence.
+//! 2. A campaign begins with a pre-vote (Raft dissertation, section 9.6), which changes no term. A
+//!    node that still has a live leader rejects it, so one mistaken follower disrupts nothing.
+//! 3. With a quorum of pre-votes, openraft increments the term and requests real votes. Each
+//!    failed term doubles the time that the next one gets, up to 5 s.
+//! 4. The winner sends a heartbeat immediately, and then every 100 ms. A leader that loses its
+//!    quorum rejects writes, but does not step down, so it can resume without an election. Its
+//!    heartbeats report the loss, and a follower treats such heartbeats as silence.
+//! 5. A leader whose disk holds the cluster back transfers the leadership. Its heartbeats end
+//!    there, so an ordinary election follows if the transfer fails.
+//!
+//! The state machine has no clock, socket or disk. Each call gets an [`ElectionView`] of the node.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::time::Instant;
+
+use super::disk_lag::DiskLag;
+use crate::raft::disk_budget::DiskRoom;
+use crate::raft::leadership::{DISK_TIMEOUT, ElectedLeader, Timing};
+use crate::raft::log::store::VoteProgress;
+use crate::raft::types::{LogId, Vote};
+
+/// The facts about a node at one instant. openraft, the log and the network own these facts, and
+/// the state machine keeps no copy that could get out of date.
+#[derive(Debug)]
+pub struct ElectionView {
+    pub now: Instant,
+    pub voters: BTreeSet<NodeId>,
+    /// The leader with the highest term so far, which may be this node.
+    pub last_leader: Option<ElectedLeader>,
+    /// The time since the last contact with a leader, or since this node started.
+    pub leader_silence: Duration,
+    /// The vote on this node's disk.
+    pub stored_vote: Vote,
+    pub vote_progress: VoteProgress,
+    pub last_log_id: Option<LogId>,
+    /// The time for which this node's disk has been full, or busy with one write.
+    pub disk_stall: Duration,
+    /// Present while this node leads.
+    pub leading: Option<LeaderView>,
+}
+
+/// The facts that only a leader has.
+#[derive(Debug)]
+pub struct LeaderView {
+    /// True if a quorum has responded to this leader within `election_max`.
+    pub has_quorum: bool,
+    pub committed_index: Option<u64>,
+    /// The first index that is not on this node's disk.
+    pub durable_end: u64,
+    /// The time for which this node's disk has been busy with one write.
+    pub sync_stall: Duration,
+    /// The *room* of a disk says which commands its free space allows. More is better.
+    pub own_room: DiskRoom,
+    /// The greatest room that enough followers have to form a quorum. None if too few disks work.
+    pub others_room: Option<DiskRoom>,
+    /// The other voters, longest log first, with their room if they respond and their disk works.
+    pub followers: Vec<(NodeId, Option<DiskRoom>)>,
+    /// The best voter among those that are reachable and nearly up to date.
+    pub best_successor: Option<NodeId>,
+}
+
+/// One process of a peer. Each restart has a new incarnation number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerProcess {
+    pub node: NodeId,
+    pub incarnation: u64,
+}
+
+/// The reason for a step.
+#[derive(Clone, Copy, Debug)]
+pub enum ElectionInput {
+    /// The time that [`ElectionMachine::next_tick`] returned has come.
+    Tick,
+    /// This node's role, its vote or the membership has changed.
+    RaftChanged,
+    /// A peer has closed a connection.
+    Disconnected(PeerProcess),
+    /// An [`ElectionEffect::Probe`] has finished.
+    Probed(ProbeResult),
+}
+
+/// The result of connecting to the leader's port.
+#[derive(Clone, Copy, Debug)]
+pub enum ProbeResult {
+    /// This incarnation completed the handshake. Even a leader that is very busy does that.
+    Accepted { incarnation: u64 },
+    /// The connection was refused, so no process listens there.
+    PortClosed,
+    /// Nothing responded within `election_min`: the leader is paused or partitioned.
+    TimedOut,
+    /// The leader's address is unknown, or the handshake was rejected.
+    Inconclusive,
+}
+
+/// An action that the driver has to execute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ElectionEffect {
+    /// Connect to this node, and report the result with [`ElectionInput::Probed`].
+    Probe(NodeId),
+    /// Request pre-votes, and real votes if a quorum grants those. A learner ignores this.
+    Campaign,
+    SendHeartbeats,
+    /// Transfer the leadership to this voter.
+    ResignTo(NodeId),
+}
+
+/// The response to a pre-vote request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PreVoteDecision {
+    Reject,
+    Grant,
+    /// Grant it. The driver also discards the responses to this node's own pending pre-votes.
+    GrantAndYield,
+}
+
+/// A node's place in the diagram above. It is derived from the view, and never stored.
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    /// The node has neither heard a leader nor voted since it started.
+    Starting,
+    /// Its vote is on the way to its disk.
+    Saving,
+    /// It voted for itself or another node `elapsed` ago, and gives that election `timeout`.
+    Voted {
+        is_candidate: bool,
+        elapsed: Duration,
+        timeout: Duration,
+    },
+    Following(ElectedLeader),
+    Leading {
+        has_quorum: bool,
+    },
+}
+
+/// A probe in flight.
+#[derive(Clone, Copy, Debug)]
+struct PendingProbe {
+    leader: ElectedLeader,
+    /// The incarnation that closed a connection, if that was the reason for the probe.
+    disconnected: Option<u64>,
+}
+
+/// A failed probe of the leader of a term. It lets this node campaign early, for a limited time.
+#[derive(Clone, Copy, Debug)]
+struct Suspicion {
+    term: u64,
+    expires: Instant,
+}
+
+/// The timers that run while this node leads.
+#[derive(Debug)]
+struct LeaderTimers {
+    heartbeat_due: Instant,
+    disk_check_due: Instant,
+    disk_lag: DiskLag,
+}
+
+/// One node's part in elections. These invariants hold:
+///
+/// - At most one probe is in flight, and the node does not campaign meanwhile.
+/// - A suspicion applies only to the term that was probed, so a late result cannot turn this node
+///   against the next leader.
+/// - After a step, the next tick is in the future, and at most one `heartbeat` away. That is how
+///   changes of the view are noticed without an input for each of them.
+#[derive(Debug)]
+pub struct ElectionMachine {
+    node: NodeId,
+    timing: Timing,
+    /// The term of this node's vote when it started.
+    first_term: u64,
+    /// A random number from 0 to 1 that keeps candidates apart. Each campaign draws a new one.
+    jitter: f64,
+    campaign_not_before: Instant,
+    probe: Option<PendingProbe>,
+    /// A disconnect that still has to be examined, after the probe in flight.
+    disconnected: Option<PeerProcess>,
+    suspicion: Option<Suspicion>,
+    /// The last leader whose port showed that its process has exited. A firewall can fake that,
+    /// which at worst causes a needless election.
+    dead_leader: Option<ElectedLeader>,
+    leader_timers: Option<LeaderTimers>,
+    /// A transfer gets until this time to produce another leader, before the node tries again.
+    resign_not_before: Instant,
+}
+
+impl ElectionMachine {
+    pub fn new(node: NodeId, timing: Timing, view: &ElectionView, jitter: f64) -> Self {
+        Self {
+            node,
+            timing,
+            first_term: view.stored_vote.leader_id().term,
+            jitter,
+            campaign_not_before: view.now,
+            probe: None,
+            disconnected: None,
+            suspicion: None,
+            dead_leader: None,
+            leader_timers: None,
+            resign_not_before: view.now,
+        }
+    }
+
+    /// Processes one input. `random` returns a number from 0 to 1.
+    pub fn step(
+        &mut self,
+        input: ElectionInput,
+        view: &ElectionView,
+        random: impl FnOnce() -> f64,
+    ) -> Vec<ElectionEffect> {
+        match input {
+            ElectionInput::Tick | ElectionInput::RaftChanged => {}
+            ElectionInput::Disconnected(peer) => self.disconnected = Some(peer),
+            ElectionInput::Probed(result) => self.finish_probe(result, view),
+        }
+
+        if let Some(leading) = &view.leading {
+            self.disconnected = None;
+            return self.lead(input, view, leading);
+        }
+        self.leader_timers = None;
+        if let Phase::Following(_) = self.phase(view) {
+            self.resign_not_before = view.now;
+        }
+
+        // The campaign comes first. Otherwise a faulty leader could postpone it forever, by closing
+        // a connection during each probe.
+        let mut effects = Vec::new();
+        if self.time_until_campaign(view) == Some(Duration::ZERO) {
+            self.schedule_retry(view, random());
+            effects.push(ElectionEffect::Campaign);
+        }
+        effects.extend(self.start_probe(input, view).map(ElectionEffect::Probe));
+        effects
+    }
+
+    /// Returns the time of the next [`ElectionInput::Tick`], given the view of the last step.
+    pub fn next_tick(&self, view: &ElectionView) -> Instant {
+        if let Some(timers) = &self.leader_timers {
+            return timers.heartbeat_due.min(timers.disk_check_due);
+        }
+        let until_probe = self.probe_after().checked_sub(view.leader_silence);
+        let timers = [until_probe.filter(|left| !left.is_zero()), self.time_until_campaign(view)];
+        let wait = timers.into_iter().flatten().fold(self.timing.heartbeat, Duration::min);
+        assert!(!wait.is_zero(), "the step has started a campaign that was due");
+        view.now + wait
+    }
+
+    fn phase(&self, view: &ElectionView) -> Phase {
+        if let Some(leading) = &view.leading {
+            return Phase::Leading { has_quorum: leading.has_quorum };
+        }
+        // A node follows the winner as soon as it hears it, even if its own disk hangs.
+        let winner = |vote: Vote| view.last_leader.filter(|leader| leader.term >= vote.leader_id().term);
+        match view.vote_progress {
+            VoteProgress::Unchanged => view.last_leader.map_or(Phase::Starting, Phase::Following),
+            VoteProgress::Saving(vote) => winner(vote).map_or(Phase::Saving, Phase::Following),
+            VoteProgress::Saved { vote, at, took } => match winner(vote) {
+                Some(leader) => Phase::Following(leader),
+                None => Phase::Voted {
+                    is_candidate: vote.leader_id().voted_for == self.node,
+                    elapsed: view.now - at,
+                    timeout: self.election_timeout(vote, took, view),
+                },
+            },
+        }
+    }
+
+    /// Returns the time that an election gets, if this node took `save_time` to store its vote.
+    fn election_timeout(&self, vote: Vote, save_time: Duration, view: &ElectionView) -> Duration {
+        let first_timeout = if vote.leader_id().voted_for == self.node {
+            // The voters probably need as long for their disks as the candidate did.
+            self.timing.heartbeat + 2 * save_time
+        } else {
+            self.timing.election_max
+        };
+
+        // Each term since the last leader is a failed election, perhaps because disks are slow.
+        let last_term = view.last_leader.map_or(0, |leader| leader.term).max(self.first_term);
+        let failures = vote.leader_id().term.saturating_sub(last_term + 1);
+        // The limit is halved because the jitter can double the timeout.
+        first_timeout.saturating_mul(1 << failures.min(16)).min(self.timing.election_limit() / 2)
+    }
+}
+
+/// Detecting a failed leader.
+impl ElectionMachine {
+    fn probe_after(&self) -> Duration {
+        self.timing.election_min * 3 / 2
+    }
+
+    /// Returns the leader if it has to be probed now.
+    fn start_probe(&mut self, input: ElectionInput, view: &ElectionView) -> Option<NodeId> {
+        if self.probe.is_some() {
+            return None;
+        }
+        let disconnected = self.disconnected.take();
+        let Phase::Following(leader) = self.phase(view) else { return None };
+        let disconnected = disconnected.filter(|peer| peer.node == leader.node).map(|peer| peer.incarnation);
+
+        // A probe after this window would delay the ordinary campaign. Within the window, a busy
+        // leader is probed once for each tick, rather than in a tight loop.
+        let window = self.probe_after()..self.probe_after() + self.timing.election_min;
+        let is_silent = window.contains(&view.leader_silence) && !matches!(input, ElectionInput::Probed(_));
+        let is_due = disconnected.is_some() || is_silent;
+        if !is_due || self.suspects(leader, view) {
+            return None;
+        }
+        self.probe = Some(PendingProbe { leader, disconnected });
+        Some(leader.node)
+    }
+
+    fn finish_probe(&mut self, result: ProbeResult, view: &ElectionView) {
+        let PendingProbe { leader, disconnected } = self.probe.take().expect("each probe has one result");
+        let has_exited = match result {
+            ProbeResult::PortClosed => true,
+            ProbeResult::Accepted { incarnation } => disconnected.is_some_and(|old| old != incarnation),
+            ProbeResult::TimedOut | ProbeResult::Inconclusive => false,
+        };
+        // An unreachable leader may be alive, so its next message refutes the suspicion.
+        let is_unreachable = matches!(result, ProbeResult::TimedOut) && view.leader_silence >= self.timing.election_max;
+        if has_exited {
+            self.dead_leader = Some(leader);
+        } else if !is_unreachable {
+            return;
+        }
+        tracing::info!(leader = leader.node, "the leader does not respond: an election begins");
+
+        // All followers notice a crash at the same time, and would split the vote.
+        let earlier_voters = view.voters.range(..self.node).filter(|id| **id != leader.node).count();
+        let turn = view.now + self.timing.heartbeat / 4 * earlier_voters as u32;
+        self.campaign_not_before = turn;
+        self.suspicion = Some(Suspicion { term: leader.term, expires: turn + self.timing.election_max });
+    }
+
+    /// Returns whether a recent probe has failed, and the leader has not refuted that.
+    fn suspects(&self, leader: ElectedLeader, view: &ElectionView) -> bool {
+        let applies = |suspicion: Suspicion| suspicion.term == leader.term && view.now < suspicion.expires;
+        self.suspicion.is_some_and(applies) && !self.has_live_leader(view)
+    }
+
+    /// Returns whether this node leads or follows, and has no reason to want another leader.
+    fn has_live_leader(&self, view: &ElectionView) -> bool {
+        match self.phase(view) {
+            Phase::Leading { has_quorum } => has_quorum,
+            Phase::Following(leader) => {
+                view.leader_silence < self.timing.election_max && self.dead_leader != Some(leader)
+            }
+            Phase::Starting | Phase::Saving | Phase::Voted { .. } => false,
+        }
+    }
+}
+
+/// Campaigning and voting.
+impl ElectionMachine {
+    /// Returns the time until this node campaigns, or none if it must not campaign at present.
+    fn time_until_campaign(&self, view: &ElectionView) -> Option<Duration> {
+        let Timing { election_min, election_max, .. } = self.timing;
+        // With a stalled disk, the voters would wait for a candidate that cannot store its vote.
+        if self.probe.is_some() || view.disk_stall >= election_max {
+            return None;
+        }
+
+        let random_timeout = election_min.mul_f64(1.0 + self.jitter);
+        let wait = match self.phase(view) {
+            Phase::Leading { .. } | Phase::Saving => return None,
+            Phase::Starting if view.voters == BTreeSet::from([self.node]) => Duration::ZERO,
+            Phase::Starting => random_timeout.saturating_sub(view.leader_silence),
+            Phase::Following(leader) if self.suspects(leader, view) => Duration::ZERO,
+            // The other followers reject candidates for `election_max` anyway.
+            Phase::Following(_) => (election_max + random_timeout).saturating_sub(view.leader_silence),
+            Phase::Voted { is_candidate, elapsed, timeout } => {
+                // A voter waits longer, because the winner has to connect before it is heard.
+                let factor = if is_candidate { 1.0 + self.jitter } else { 1.5 + self.jitter / 2.0 };
+                timeout.mul_f64(factor).saturating_sub(elapsed)
+            }
+        };
+        Some(wait.max(self.campaign_not_before.saturating_duration_since(view.now)))
+    }
+
+    /// Sets the earliest time of the next campaign. The first retries are quick, because a rejected
+    /// pre-vote changes nothing, and the other voters may be about to miss the leader too. Later
+    /// retries are slower, because a node in a minority may try for hours.
+    fn schedule_retry(&mut self, view: &ElectionView, jitter: f64) {
+        let Timing { heartbeat, election_min, election_max } = self.timing;
+        let pause = if view.leader_silence < election_max * 4 { heartbeat } else { election_min };
+        self.jitter = jitter;
+        self.campaign_not_before = view.now + pause.mul_f64(1.0 + jitter);
+    }
+
+    /// Decides the pre-vote of a candidate that proposes `vote`. This needs neither the disk nor
+    /// openraft, which may be waiting for the disk.
+    pub fn pre_vote(&self, vote: Vote, last_log_id: Option<LogId>, view: &ElectionView) -> PreVoteDecision {
+        // Another candidate would depose the one that this node has just helped to win.
+        let awaits_result = match self.phase(view) {
+            Phase::Saving => true,
+            Phase::Voted { is_candidate, elapsed, timeout } => !is_candidate && elapsed < timeout,
+            Phase::Starting | Phase::Following(_) | Phase::Leading { .. } => false,
+        };
+        let could_win = last_log_id >= view.last_log_id && vote >= view.stored_vote;
+        if !could_win || awaits_result || self.has_live_leader(view) {
+            return PreVoteDecision::Reject;
+        }
+
+        // If the requests of two candidates cross, one must yield, or they would split the vote.
+        let goes_first = last_log_id > view.last_log_id || vote.leader_id().voted_for < self.node;
+        if goes_first { PreVoteDecision::GrantAndYield } else { PreVoteDecision::Grant }
+    }
+
+    /// Returns whether a real vote request may go to openraft, which then applies Raft's rules.
+    /// Only a leadership transfer may depose a live leader (Raft dissertation, section 4.2.3).
+    pub fn admits_vote(&self, is_leadership_transfer: bool, view: &ElectionView) -> bool {
+        is_leadership_transfer || !self.has_live_leader(view)
+    }
+}
+
+/// Leading and resigning.
+impl ElectionMachine {
+    fn lead(&mut self, input: ElectionInput, view: &ElectionView, leading: &LeaderView) -> Vec<ElectionEffect> {
+        let next_due = view.now + self.timing.heartbeat;
+        let timers = self.leader_timers.get_or_insert_with(|| LeaderTimers {
+            // A new leader must not wait, or its voters would elect another one.
+            heartbeat_due: view.now,
+            // The followers describe their disks in their responses to the first heartbeat.
+            disk_check_due: next_due,
+            disk_lag: DiskLag::default(),
+        });
+
+        let mut effects = Vec::new();
+        if view.now >= timers.heartbeat_due || matches!(input, ElectionInput::RaftChanged) {
+            timers.heartbeat_due = next_due;
+            effects.push(ElectionEffect::SendHeartbeats);
+        }
+        if view.now >= timers.disk_check_due {
+            timers.disk_check_due = next_due;
+            let last_index = view.last_log_id.map(|last| last.index());
+            let lag = timers.disk_lag.measure(last_index, leading.committed_index, leading.durable_end, view.now);
+            effects.extend(self.resign_if_needed(lag, view.now, leading));
+        }
+        effects
+    }
+
+    /// Resigns if the followers would do better without this node. A leader applies only what its
+    /// own disk has, so a bad disk there delays every write.
+    fn resign_if_needed(&mut self, disk_lag: Duration, now: Instant, leading: &LeaderView) -> Option<ElectionEffect> {
+        if now < self.resign_not_before {
+            return None;
+        }
+        let (successor, problem) = if disk_lag >= self.timing.election_min * 2 {
+            (leading.best_successor, "is far behind the other nodes' disks")
+        } else {
+            (Some(successor_with_better_disk(leading)?), "hangs or is short of space")
+        };
+        tracing::warn!("this node's disk {problem}: it tries to transfer the leadership of cp");
+
+        let successor = successor?;
+        assert_ne!(successor, self.node);
+        self.resign_not_before = now + self.timing.election_limit();
+        Some(ElectionEffect::ResignTo(successor))
+    }
+}
+
+/// Returns the voter that should lead, if this node's disk hangs or has no room for a snapshot,
+/// and the followers are a quorum with better disks.
+///
+/// The lag does not always show a hanging disk, because it counts only committed entries. Nothing
+/// is committed if a follower needs entries that only this node's disk has.
+fn successor_with_better_disk(leading: &LeaderView) -> Option<NodeId> {
+    // A full disk also blocks writes, but is ranked by its room. Any other hanging disk gets
+    // `None`, which is less than every room.
+    let hangs = leading.sync_stall >= DISK_TIMEOUT && leading.own_room != DiskRoom::Full;
+    let own_room = if hangs { None } else { Some(leading.own_room) };
+    if own_room.is_some_and(DiskRoom::fits_snapshot) || leading.others_room <= own_room {
+        return None;
+    }
+    // The successor need not be up to date. If it cannot win, the followers hold an election,
+    // because openraft sends no more heartbeats once a transfer has begun.
+    leading.followers.iter().find(|(_, room)| *room > own_room).map(|(id, _)| *id)
+}

@@ -1,0 +1,14 @@
+//! Elections, heartbeats and resignation.
+//!
+//! - [`machine`]: all decisions, as a state machine without I/O. Read this file first.
+//! - `tests/scripts/`: golden scripts that show those decisions over time
+//! - [`disk_lag`]: how far the leader's disk is behind those of its followers
+//! - [`driver`]: feeds the state machine, and executes its effects with openraft
+//! - `tests/openraft_assumptions.rs`: the undocumented behaviour that the driver relies on
+
+mod disk_lag;
+pub mod driver;
+pub mod machine;
+
+#[cfg(test)]
+mod tests;

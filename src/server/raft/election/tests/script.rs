@@ -1,0 +1,234 @@
+//! Runs the golden scripts. Each drives node 3 of the voters 1 to 4, with the default timing and a
+//! jitter of one half. The commands play the rest of the node, and the output lists the effects.
+
+use std::error::Error;
+use std::path::Path;
+use std::time::Duration;
+
+use goldenscript::{Command as Line, Context, Runner};
+use quorate_api::NodeId;
+use tokio::time::Instant;
+
+use crate::raft::disk_budget::DiskRoom;
+use crate::raft::election::machine::{
+    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess, ProbeResult,
+};
+use crate::raft::leadership::{ElectedLeader, Timing};
+use crate::raft::log::store::VoteProgress;
+use crate::raft::types::{LogId, Vote};
+
+const NODE: NodeId = 3;
+const JITTER: f64 = 0.5;
+const LAST_INDEX: u64 = 10;
+
+fn run(name: &str) {
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("raft/election/tests/scripts");
+    goldenscript::run(&mut Script::new(), scripts.join(name)).unwrap();
+}
+
+#[test]
+fn c13_a_follower_detects_a_failed_leader() {
+    run("failure_detection.txt");
+}
+
+#[test]
+fn c13_a_node_campaigns_and_votes_without_disrupting_others() {
+    run("voting.txt");
+}
+
+#[test]
+fn c15_a_leader_sends_heartbeats_and_resigns_with_a_bad_disk() {
+    run("leading.txt");
+}
+
+/// All times are in milliseconds.
+#[derive(goldenscript::Command)]
+enum ScriptCommand {
+    /// Starts a new node at time 0.
+    Start,
+    /// Makes this node the only voter.
+    Alone,
+    Wait(u64),
+    /// Receives a heartbeat from a leader.
+    Hear {
+        node: NodeId,
+        #[arg(key)]
+        term: u64,
+    },
+    /// Closes a connection from the first incarnation of a node.
+    Disconnect(NodeId),
+    /// Finishes the probe: accepted, restarted, closed or timeout.
+    Probed(String),
+    /// Stores a vote for a node. Without `took`, the vote is not on disk yet.
+    Save {
+        node: NodeId,
+        #[arg(key)]
+        term: u64,
+        #[arg(key)]
+        took: Option<u64>,
+    },
+    /// Shows how this node would respond to a candidate whose log ends at an index.
+    Candidate {
+        node: NodeId,
+        #[arg(key)]
+        term: u64,
+        #[arg(key)]
+        index: Option<u64>,
+    },
+    /// Wins an election. Node 2 is the follower with the longest log.
+    Win,
+    /// Loses contact with all followers.
+    Isolate,
+    /// Sets the state of this node's disk: ok, hanging, full or lagging.
+    Disk(String),
+}
+
+struct Script {
+    machine: ElectionMachine,
+    view: ElectionView,
+    started: Instant,
+    next_tick: Instant,
+    /// The effects of the current command, with their times.
+    effects: Vec<(ElectionEffect, u128)>,
+}
+
+impl Runner for Script {
+    type Command = Line;
+
+    fn run(&mut self, line: &Line, _: &Context) -> Result<String, Box<dyn Error>> {
+        let mut results = Vec::from_iter(self.execute(ScriptCommand::try_from(line)?));
+        for repeats in std::mem::take(&mut self.effects).chunk_by(|a, b| a.0 == b.0) {
+            let mut times = repeats.iter().map(|(_, time)| time.to_string()).collect::<Vec<_>>();
+            if times.len() > 5 {
+                times.splice(2..times.len() - 2, ["…".to_owned()]);
+            }
+            results.push(format!("{:?} at {}", repeats[0].0, times.join(", ")));
+        }
+        Ok(if results.is_empty() { line.to_string() } else { format!("{line} ⇒ {}", results.join("; ")) })
+    }
+}
+
+impl Script {
+    fn new() -> Self {
+        let now = Instant::now();
+        let view = ElectionView {
+            now,
+            voters: (1..=4).collect(),
+            last_leader: None,
+            leader_silence: Duration::ZERO,
+            stored_vote: Vote::new_committed(1, 1),
+            vote_progress: VoteProgress::Unchanged,
+            last_log_id: Some(LogId::new_term_index(1, LAST_INDEX)),
+            disk_stall: Duration::ZERO,
+            leading: None,
+        };
+        let machine = ElectionMachine::new(NODE, Timing::default(), &view, JITTER);
+        Self { machine, view, started: now, next_tick: now, effects: Vec::new() }
+    }
+
+    fn execute(&mut self, command: ScriptCommand) -> Option<String> {
+        match command {
+            ScriptCommand::Start => *self = Self::new(),
+            ScriptCommand::Alone => self.view.voters = [NODE].into(),
+            ScriptCommand::Wait(ms) => self.wait(Duration::from_millis(ms)),
+            ScriptCommand::Hear { node, term } => {
+                self.view.last_leader = Some(ElectedLeader { term, node });
+                self.view.leader_silence = Duration::ZERO;
+                self.view.leading = None;
+            }
+            ScriptCommand::Disconnect(node) => {
+                self.step(ElectionInput::Disconnected(PeerProcess { node, incarnation: 1 }))
+            }
+            ScriptCommand::Probed(result) => self.step(ElectionInput::Probed(probe_result(&result))),
+            ScriptCommand::Save { node, term, took: None } => {
+                self.view.vote_progress = VoteProgress::Saving(Vote::new(term, node))
+            }
+            ScriptCommand::Save { node, term, took: Some(ms) } => {
+                let vote = Vote::new(term, node);
+                self.view.stored_vote = vote;
+                self.view.vote_progress =
+                    VoteProgress::Saved { vote, at: self.view.now, took: Duration::from_millis(ms) };
+                self.step(ElectionInput::RaftChanged);
+            }
+            ScriptCommand::Candidate { node, term, index } => {
+                let last = LogId::new_term_index(1, index.unwrap_or(LAST_INDEX));
+                let pre_vote = self.machine.pre_vote(Vote::new(term, node), Some(last), &self.view);
+                let vote = if self.machine.admits_vote(false, &self.view) { "left to openraft" } else { "Reject" };
+                assert!(self.machine.admits_vote(true, &self.view), "a transfer is always admitted");
+                return Some(format!("pre-vote: {pre_vote:?}, vote: {vote}"));
+            }
+            ScriptCommand::Win => {
+                self.view.leading = Some(healthy_leader());
+                self.step(ElectionInput::RaftChanged);
+            }
+            ScriptCommand::Isolate => {
+                self.leading().has_quorum = false;
+                self.leading().others_room = None;
+            }
+            ScriptCommand::Disk(state) => self.set_disk(&state),
+        }
+        None
+    }
+
+    fn leading(&mut self) -> &mut LeaderView {
+        self.view.leading.as_mut().expect("the command needs a leader")
+    }
+
+    fn set_disk(&mut self, state: &str) {
+        match state {
+            "ok" => self.view.disk_stall = Duration::ZERO,
+            "hanging" => self.view.disk_stall = Duration::from_secs(5),
+            "full" => self.leading().own_room = DiskRoom::Full,
+            "lagging" => self.leading().durable_end = LAST_INDEX,
+            other => panic!("unknown state of a disk: {other}"),
+        }
+        if let Some(leading) = &mut self.view.leading {
+            leading.sync_stall = self.view.disk_stall;
+        }
+    }
+
+    fn wait(&mut self, time: Duration) {
+        let end = self.view.now + time;
+        while self.view.now < end {
+            let next = self.next_tick.min(end);
+            self.view.leader_silence += next - self.view.now;
+            self.view.now = next;
+            if next == self.next_tick {
+                self.step(ElectionInput::Tick);
+            }
+        }
+    }
+
+    fn step(&mut self, input: ElectionInput) {
+        let time = (self.view.now - self.started).as_millis();
+        let effects = self.machine.step(input, &self.view, || JITTER);
+        self.effects.extend(effects.into_iter().map(|effect| (effect, time)));
+
+        self.next_tick = self.machine.next_tick(&self.view);
+        assert!(self.next_tick > self.view.now);
+        assert!(self.next_tick <= self.view.now + Timing::default().heartbeat);
+    }
+}
+
+fn probe_result(word: &str) -> ProbeResult {
+    match word {
+        "accepted" => ProbeResult::Accepted { incarnation: 1 },
+        "restarted" => ProbeResult::Accepted { incarnation: 2 },
+        "closed" => ProbeResult::PortClosed,
+        "timeout" => ProbeResult::TimedOut,
+        other => panic!("unknown result of a probe: {other}"),
+    }
+}
+
+fn healthy_leader() -> LeaderView {
+    LeaderView {
+        has_quorum: true,
+        committed_index: Some(LAST_INDEX),
+        durable_end: LAST_INDEX + 1,
+        sync_stall: Duration::ZERO,
+        own_room: DiskRoom::UNLIMITED,
+        others_room: Some(DiskRoom::UNLIMITED),
+        followers: [2, 1, 4].map(|id| (id, Some(DiskRoom::UNLIMITED))).to_vec(),
+        best_successor: Some(2),
+    }
+}
