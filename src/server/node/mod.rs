@@ -4,7 +4,8 @@
 //!
 //! - [`config`], [`flags`]: flags and environment variables
 //! - [`security`]: certificates, credentials and keys, which are read again when they change
-//! - [`node`]: the start and the stop
+//! - [`startup`]: the stages of the start
+//! - [`node`]: the running node, and its stop
 //! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
 //! - [`identity`]: the data directory's node and cluster
 //! - [`starts`]: the ids by which peers tell the directory from an older copy
@@ -39,4 +40,5 @@ pub mod security;
 mod seed_check;
 pub mod seeds;
 mod starts;
+mod startup;
 mod usage;

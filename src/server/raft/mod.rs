@@ -24,7 +24,8 @@
 //! - [`disk_budget`]: how much of the disk the log and the snapshots may use
 //! - [`trim`]: when a snapshot is taken and the log is cut
 //! - [`backup`]: the table in a file, and a data directory made from one
-//! - [`node`]: configuration, start, status and stop
+//! - [`node`]: configuration, status and stop
+//! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
 
 pub mod backlog;
@@ -49,6 +50,7 @@ mod runtime;
 pub mod snapshot;
 pub mod snapshot_format;
 pub mod staleness;
+mod startup;
 pub mod state_machine;
 pub mod step;
 pub mod table;
@@ -58,5 +60,6 @@ pub mod watch;
 
 pub use leadership::Timing;
 pub use log::durable::RaftStartError;
-pub use node::{RaftConfig, RaftNode, start};
+pub use node::{RaftConfig, RaftNode};
 pub use registry::RaftRegistry;
+pub use startup::start;

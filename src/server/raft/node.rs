@@ -1,4 +1,4 @@
-//! A node of `cp`: its configuration, start, status and stop.
+//! A node of `cp`: its configuration, status and stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -6,45 +6,31 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{Fatal as RaftFatal, InitializeError, RaftError};
+use openraft::errors::Fatal as RaftFatal;
 use openraft::{Config, SnapshotPolicy};
 use quorate_api::{Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::backlog::Backlog;
 use super::backup::BackupDraft;
-use super::disk_budget::DiskBudget;
-use super::election::driver::Elector;
-use super::forward::{self, Forwarder};
-use super::leadership::{Contacts, LeaderStatus, Leadership, Timing, update_leader_status};
-use super::lease::expiry::LeaseExpiry;
-use super::lease::keep_alive::LeaseRenewer;
-use super::lease::timers::LeaseClock;
-use super::log::durable::{Barrier, DataOwner, Fdatasync, RaftStartError};
+use super::leadership::{Leadership, Timing};
+use super::log::durable::{Barrier, Fdatasync, RaftStartError};
 use super::log::fault::DiskFaultSwitch;
-use super::log::store::{CloseSignal, LogLimits, LogStore};
-use super::network::NetworkFactory;
-use super::propose::proposals;
-use super::reads::{ReadContext, Reads, check_disk};
+use super::log::store::{CloseSignal, LogLimits};
+use super::reads::check_disk;
 use super::registry::RaftRegistry;
-use super::rpc::RpcServer;
 use super::snapshot::SnapshotStore;
-use super::state_machine::{Raft, StateMachine, StateView};
+use super::state_machine::{Raft, StateView};
 use super::table::Table;
-use super::trim::{SlowFollowers, Trimmer};
+use super::trim::SlowFollowers;
 use super::types::{ClusterMember, LogId, Roster};
-use super::watch::{WatchSource, cluster_hash};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
-use crate::feed::Feed;
 use crate::flaws::FlawSet;
 use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
-use crate::net::links::{Links, Purpose};
 use crate::registry::QueryOptions;
 use crate::world::World;
 
@@ -54,9 +40,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a snapshot is requested again while there is none.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
 
-/// Backups written at once. Each keeps a thread and an old table until its caller has read
-/// everything.
-const BACKUPS_MAX: usize = 4;
 /// Pieces of a backup that are written before the caller takes them.
 const BACKUP_PIECES_AHEAD: usize = 2;
 
@@ -173,203 +156,15 @@ pub struct RaftInsight {
 /// A running node.
 pub struct RaftNode {
     pub registry: Arc<RaftRegistry>,
-    cluster: String,
-    disk_fault: DiskFaultSwitch,
-    raft: Raft,
-    tasks: Vec<AbortHandle>,
-    closed: CloseSignal,
-    snapshots: Arc<SnapshotStore>,
-    snapshots_closed: Option<CloseSignal>,
-    backups: Arc<Semaphore>,
-    slow_followers: Arc<SlowFollowers>,
-}
-
-/// Opens the data directory, takes the links of `cp`, and runs.
-pub fn start(config: RaftConfig, links: Links) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
-    // Boxed, so that it is compiled in this crate alone, and not again in the tests.
-    Box::pin(start_parts(config, links))
-}
-
-async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftStartError> {
-    // Taken at once, so that a peer that connects while the disk is being read waits and is not
-    // refused.
-    let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
-    let incoming = purposes.map(|purpose| links.accept(purpose));
-    let forwarded = links.accept(Purpose::Forward);
-
-    let disk_fault = DiskFaultSwitch::default();
-    let (log, closed, snapshots) = open(&config, &links, disk_fault.clone()).await?;
-    let disk = DiskBudget::new(&config.world, &config.data_dir);
-    log.sync_times().record_in(config.meter.log_syncs.clone());
-    let snapshots_closed = snapshots.when_closed();
-    let pristine = log.is_pristine();
-    let raft_config = openraft_config(&config, links.identity().cluster.clone())?;
-    let cluster = links.identity().cluster.clone();
-    let contacts = Arc::new(Contacts::default());
-    let network = NetworkFactory::new(links.clone(), contacts.clone(), config.timing.election_max);
-    let slow_followers = network.slow_followers();
-    let lease_clock = Arc::new(LeaseClock::default());
-    let durable = Some(log.durable());
-    let events = Feed::of_events(config.watch_history, config.budget.history());
-    let (machine, view) = StateMachine::new(snapshots.clone(), durable, events.clone(), lease_clock.clone());
-    let damaged =
-        |e: &dyn std::fmt::Display| RaftStartError::Damaged { path: config.data_dir.clone(), why: e.to_string() };
-    let raft =
-        Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine).await.map_err(|e| match e {
-            RaftFatal::StorageError(e) => damaged(&e),
-            other => RaftStartError::Raft(other.to_string()),
-        })?;
-
-    let leadership = Arc::new(Leadership::new(config.node, &raft, view.clone(), contacts.clone(), config.timing));
-    let addresses = leadership.clone();
-    let forwarder = Forwarder::new(links.clone(), contacts.clone(), move |node| addresses.address(node));
-    let reads = Arc::new(Reads::new(ReadContext {
-        raft: raft.clone(),
-        leadership: leadership.clone(),
-        forwarder: forwarder.clone(),
-        view: view.clone(),
-        log: log.clone(),
-        timing: config.timing,
-    }));
-    let renewer = Arc::new(LeaseRenewer {
-        view: view.clone(),
-        reads: reads.clone(),
-        clock: lease_clock.clone(),
-        leadership: leadership.clone(),
-        flaws: config.flaws,
-    });
-    // Watches end when this channel closes.
-    let (leader_status, leader_status_seen) = tokio::sync::watch::channel(LeaderStatus::default());
-    let watches = WatchSource {
-        cluster: cluster_hash(&cluster),
-        feed: events,
-        leader_status: leader_status_seen,
-        progress_period: config.watch_progress,
-    };
-    let updating_status =
-        tokio::spawn(update_leader_status(leadership.clone(), config.timing, leader_status)).abort_handle();
-    let leases = LeaseExpiry {
-        world: config.world.clone(),
-        raft: raft.clone(),
-        view: view.clone(),
-        clock: lease_clock,
-        expired: config.meter.leases_expired.clone(),
-        leadership: leadership.clone(),
-        log: log.clone(),
-        timing: config.timing,
-        flaws: config.flaws,
-    };
-    let registry = Arc::new(RaftRegistry {
-        node: config.node,
-        raft: raft.clone(),
-        view,
-        log,
-        proposals: proposals(raft.clone(), leadership.clone()),
-        backlog: Backlog::default(),
-        admission: Default::default(),
-        leadership,
-        keep_alives: renewer.batcher(),
-        renewer,
-        links: links.clone(),
-        forwarder,
-        reads,
-        world: config.world.clone(),
-        commands: RaftRegistry::commands(),
-        budget: config.budget.clone(),
-        disk: disk.clone(),
-        quorum_room: std::sync::Mutex::default(),
-        flaws: config.flaws,
-        watches,
-        contacts: contacts.clone(),
-        timing: config.timing,
-        change: tokio::sync::Mutex::default(),
-    });
-
-    let trimmer = Trimmer {
-        raft: raft.clone(),
-        log: registry.log.clone(),
-        snapshots: snapshots.clone(),
-        snapshot_every: config.snapshot_every,
-        entries_kept: config.log_kept,
-        bytes_max: config.log_bytes_max,
-        view: registry.view.clone(),
-        disk: disk.clone(),
-        flaws: config.flaws,
-        slow_followers: slow_followers.clone(),
-    };
-    trimmer.measure_disk().await;
-    let log = registry.log.clone();
-    let elector = Arc::new(Elector::new(registry.clone()));
-    let server = RpcServer {
-        links: links.clone(),
-        raft: raft.clone(),
-        log,
-        disk,
-        elector: elector.clone(),
-        contacts: contacts.clone(),
-        timing: config.timing,
-        snapshots: snapshots.clone(),
-    };
-    let mut tasks = incoming.map(|links| tokio::spawn(server.clone().serve(links)).abort_handle()).to_vec();
-    let answering = registry.clone();
-    let answer = move |ask, deadline| {
-        let registry = answering.clone();
-        async move { registry.answer_peer(ask, deadline).await }
-    };
-    tasks.push(updating_status);
-    tasks.push(tokio::spawn(elector.run()).abort_handle());
-    tasks.push(tokio::spawn(trimmer.run()).abort_handle());
-    tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
-    tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.world.clone())).abort_handle());
-    let stopping = stop_on_failure(raft.clone(), registry.view.clone(), registry.leadership.clone());
-    tasks.push(tokio::spawn(stopping).abort_handle());
-    tasks.push(tokio::spawn(leases.run()).abort_handle());
-    tasks.push(tokio::spawn(registry.clone().finish_changes()).abort_handle());
-    tasks.push(tokio::spawn(registry.clone().note_addresses()).abort_handle());
-    tasks.push(tokio::spawn(registry.clone().promote_newcomers(config.remove_dead_after)).abort_handle());
-    if pristine && config.founds {
-        tasks.push(tokio::spawn(begin(raft.clone(), config)).abort_handle());
-    }
-    let backups = Arc::new(Semaphore::new(BACKUPS_MAX));
-    Ok(RaftNode {
-        registry,
-        cluster,
-        disk_fault,
-        raft,
-        tasks,
-        closed,
-        snapshots,
-        snapshots_closed,
-        backups,
-        slow_followers,
-    })
-}
-
-async fn open(
-    config: &RaftConfig,
-    links: &Links,
-    fault: DiskFaultSwitch,
-) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
-    let (data, world, limits) = (config.data_dir.clone(), config.world.clone(), config.log_limits);
-    let barrier = config.barrier;
-    let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
-    let opening = move || {
-        let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
-        world.disk.create_directory(&data).map_err(unusable)?;
-        let required = owner.check(&*world.disk, &data)?;
-        world.disk.wait_when_full(&data.join("snap"));
-        world.disk.wait_when_full(&data.join("raft"));
-        let snapshots =
-            SnapshotStore::open(&world, &data.join("snap"), required, fault.wrap(&world, Box::new(Fdatasync)))?;
-        let (log, closed) =
-            LogStore::open(&world, &data.join("raft"), required, fault.wrap(&world, barrier()), limits)?;
-        snapshots.check_log(&log)?;
-        if !required {
-            owner.claim(&*world.disk, &data).map_err(unusable)?;
-        }
-        Ok((log, closed, snapshots))
-    };
-    config.world.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
+    pub(super) cluster: String,
+    pub(super) disk_fault: DiskFaultSwitch,
+    pub(super) raft: Raft,
+    pub(super) tasks: Vec<AbortHandle>,
+    pub(super) closed: CloseSignal,
+    pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) snapshots_closed: Option<CloseSignal>,
+    pub(super) backups: Arc<Semaphore>,
+    pub(super) slow_followers: Arc<SlowFollowers>,
 }
 
 pub(super) fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, RaftStartError> {
@@ -397,19 +192,6 @@ pub(super) fn openraft_config(config: &RaftConfig, cluster_name: String) -> Resu
     raft.validate().map_err(|e| RaftStartError::Raft(e.to_string()))
 }
 
-/// Writes the first members to an empty log.
-async fn begin(raft: Raft, config: RaftConfig) {
-    match raft.initialize(config.cluster_members).await {
-        Ok(()) => {}
-        // Written before a crash.
-        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-        Err(RaftError::Fatal(_)) => {}
-        Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {
-            (config.world.fatal)(&format!("this node is not among the members it was given: {e}"));
-        }
-    }
-}
-
 /// Ends the node when Raft has ended by itself.
 pub async fn end_node_when_raft_fails(raft: Raft, World { fatal, .. }: World) {
     // These metrics change seldom and end with openraft's task, which publishes the others at every
@@ -425,7 +207,7 @@ pub async fn end_node_when_raft_fails(raft: Raft, World { fatal, .. }: World) {
 }
 
 /// Stops Raft, and not the node, when a log entry cannot be applied (protocol T6).
-async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership>) {
+pub(super) async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership>) {
     view.wait_for_failure().await;
     if let Some(why) = view.failure() {
         tracing::error!("cp has stopped on this node, and ap goes on: {why}");

@@ -1,0 +1,570 @@
+//! The start of a node from its configuration. [`start_node`] lists the stages in order.
+
+use std::collections::BTreeMap;
+use std::future::{pending, ready};
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_api::NodeId;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::{Instant, timeout};
+
+use super::bootstrap::Newcomer;
+use super::cluster::{Follower, NodeView, follow_budgets, observe_usage, redial_refused};
+use super::config::{Config, leads_to};
+use super::cp_slot::CpSlot;
+use super::flags::{default_name, host_name};
+use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredIdentity};
+use super::monitor::Monitor;
+use super::newcomers::{self, Seed};
+use super::node::RunningNode;
+use super::security::FileReloader;
+use super::seed_check::SeedCheck;
+use super::starts::StartsFile;
+use crate::budget::{BUDGET_MIN, Budget};
+use crate::delivery::MessageRouter;
+use crate::gossip::{self, GossipConfig};
+use crate::http::{self, ApiSlot, HttpState};
+use crate::metrics::{self, Meter};
+use crate::net::fault::FaultTable;
+use crate::net::identity::RELEASE;
+use crate::net::link::Link;
+use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
+use crate::raft::log::store::LogLimits;
+use crate::raft::{self, RaftConfig, RaftStartError};
+use crate::service::{Backends, CurrentCredentials, OpenConnections, Service, WaitingService};
+use crate::world::World;
+use crate::world::network::BoundAddress;
+
+/// The reason for which a node does not start: one line with the way to fix it.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// A file with certificates, keys or credentials.
+    #[error("{0}")]
+    Security(String),
+    #[error("cannot listen for {what} at {at}: {source}; {advice}")]
+    Listen { what: &'static str, at: SocketAddr, source: io::Error, advice: String },
+    #[error("cp cannot start: {0}")]
+    Raft(#[from] raft::RaftStartError),
+    #[error("ap cannot start: {0}")]
+    Gossip(#[from] gossip::GossipStartError),
+}
+
+impl NodeError {
+    /// Returns whether the node was removed from its cluster, so that it will never start again.
+    pub fn is_removed(&self) -> bool {
+        matches!(self, Self::Identity(IdentityError::Removed { .. }))
+    }
+}
+
+impl RunningNode {
+    /// Starts a node. The node answers its clients from then on, but may still be looking for its
+    /// peers.
+    pub fn start(config: Config, world: World) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // An async fn is compiled in each crate that awaits it, with all that it awaits in turn:
+        // here much of the server. A boxed future is compiled once, in this crate.
+        Box::pin(start_node(config, world))
+    }
+}
+
+async fn start_node(config: Config, world: World) -> Result<RunningNode, NodeError> {
+    #[cfg(feature = "flaws")]
+    let world = super::flaws::wrap_world(&config, world);
+    let mut node = StartingNode::open(Arc::new(config), world).await?;
+    if node.store.current().node == NO_ID {
+        node.bootstrap_or_join().await?;
+    }
+
+    let identity = node.store.current();
+    node.api_slot.set_cluster_id(&identity.cluster);
+    let (peers, seed_requests) = node.connect_to_peers(&identity).await;
+    let view = node.start_registries(&identity, &peers).await?;
+    let removed = node.follow_cluster(identity.node, &view, seed_requests);
+    let service = node.build_service(&view, peers.addresses);
+    Ok(node.open_to_clients(identity, &view, service, removed))
+}
+
+/// A node that has its ports and its data directory. Until its start is complete, it responds to
+/// clients with what it is waiting for.
+struct StartingNode {
+    config: Arc<Config>,
+    world: World,
+    meter: Meter,
+    budget: Budget,
+    incarnation: u64,
+    store: Arc<IdentityStore>,
+    starts_file: StartsFile,
+    reloader: FileReloader,
+    tasks: Vec<AbortHandle>,
+
+    peer_port: BoundAddress,
+    peer_security: Option<PeerSecurity>,
+    faults: FaultTable,
+
+    http: SocketAddr,
+    credentials: Option<CurrentCredentials>,
+    connections: Arc<OpenConnections>,
+    api_slot: ApiSlot,
+    waiting: watch::Sender<String>,
+    stop_http: oneshot::Sender<()>,
+    serving: JoinHandle<io::Result<()>>,
+}
+
+/// A member's connections to its cluster.
+struct ClusterLinks {
+    links: Links,
+    /// The addresses of all members, including this node, as of its start.
+    addresses: BTreeMap<NodeId, String>,
+    /// The reason why this node must not serve, if its seeds have shown one.
+    suspension: watch::Receiver<Option<String>>,
+}
+
+impl StartingNode {
+    async fn open(config: Arc<Config>, world: World) -> Result<Self, NodeError> {
+        let meter = Meter::default();
+        meter.started_at.set(metrics::now());
+
+        // Certificates and keys are checked before anything is written to the disk.
+        let mut reloader = FileReloader::new(&meter);
+        let (mut options, credentials) =
+            config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
+        options.limits = config.client_limits().connections;
+        let name = choose_name(&config, &world).await?;
+        let peer_security =
+            config.security.open_peers(name.clone(), &mut reloader, &meter).map_err(NodeError::Security)?;
+        let identity = open_identity(config.clone(), &world, name).await?;
+
+        let http_error = |e| listen_error("clients", "--http", config.http, e);
+        let peer_error = |e| listen_error("peers", "--peer", config.peer, e);
+        let listener = world.network.listen(config.http).await.map_err(http_error)?;
+        let http = listener.address().map_err(http_error)?;
+        let peer_port = world.network.bind(config.peer).await.map_err(peer_error)?;
+
+        let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
+        let connections = OpenConnections::new(meter.clone());
+        let service = WaitingService::new(meter.clone(), credentials.clone());
+        let api_slot = ApiSlot::new(identity.node, waiting_seen, service, connections.clone());
+        api_slot.set_cluster_id(&identity.cluster);
+        let (stop_http, stopped) = oneshot::channel::<()>();
+        let serving = tokio::spawn(http::serve_with(options, listener, api_slot.clone(), async {
+            let _ = stopped.await;
+        }));
+
+        let incarnation = world.random();
+        let adding = add_start(&world, config.data.clone(), incarnation);
+        let (starts_file, starts) = waiting_for_disk(adding, &config.data, &waiting).await?;
+        Ok(Self {
+            store: Arc::new(IdentityStore::new(&world, &config.data, identity, starts)),
+            budget: Budget::new(config.memory),
+            faults: FaultTable::new(incarnation),
+            tasks: Vec::new(),
+            config,
+            world,
+            meter,
+            incarnation,
+            starts_file,
+            reloader,
+            peer_port,
+            peer_security,
+            http,
+            credentials,
+            connections,
+            api_slot,
+            waiting,
+            stop_http,
+            serving,
+        })
+    }
+
+    /// Waits until a node with an empty disk has a cluster, and stores its id there.
+    async fn bootstrap_or_join(&mut self) -> Result<(), NodeError> {
+        let identity = self.store.current();
+        // No handshake begins before the links know this node's name.
+        let accepting = self.peer_port.streams.clone().lock_owned().await;
+        let links = self.open_links(&identity);
+        drop(accepting);
+
+        let newcomer = Newcomer {
+            world: self.world.clone(),
+            links,
+            config: self.config.clone(),
+            identity: self.store.clone(),
+            address: advertised(&self.config, &identity, self.peer_port.at),
+            name: identity.name,
+            disk: identity.disk,
+            own_proposal: watch::Sender::default(),
+        };
+        let record = find_cluster(newcomer, &self.waiting).await;
+        let store = self.store.clone();
+        self.world.spawn_blocking(move || store.set_cluster(record)).await.map_err(stopped_early)??;
+        Ok(())
+    }
+
+    /// Opens the links of a member. Also returns the connections of nodes that use it as a seed.
+    async fn connect_to_peers(&mut self, identity: &StoredIdentity) -> (ClusterLinks, mpsc::Receiver<Link>) {
+        let mut addresses = identity.addresses();
+        addresses.insert(identity.node, advertised(&self.config, identity, self.peer_port.at));
+
+        // Peers may be dialling already. None is accepted before the links know whom to reject.
+        let accepting = self.peer_port.streams.clone().lock_owned().await;
+        let links = self.open_links(identity);
+        links.set_addresses(addresses.clone().into_iter().filter(|(id, _)| *id != identity.node));
+        links.refuse_removed(identity.removed.iter().copied());
+        links.set_admission_rule(self.store.clone());
+        // Peers use such a handshake to see which incarnation runs here, before they admit it.
+        let seed_requests = links.accept(Purpose::Founding);
+        drop(accepting);
+
+        self.spawn(self.store.clone().write_in_background());
+        self.spawn(redial_refused(links.clone(), self.store.clone()));
+        let seed_check = SeedCheck::new(
+            self.world.clone(),
+            links.clone(),
+            self.config.clone(),
+            self.store.clone(),
+            self.describer(identity),
+        );
+        let suspension = seed_check.suspension();
+        self.spawn(seed_check.run());
+        self.spawn(follow_budgets(links.clone(), self.store.clone(), self.budget.clone()));
+        (ClusterLinks { links, addresses, suspension }, seed_requests)
+    }
+
+    fn open_links(&self, identity: &StoredIdentity) -> Links {
+        let me = NodeIdentity {
+            cluster: identity.cluster.clone(),
+            node: identity.node,
+            run: self.incarnation,
+            policy: self.config.conflicts.as_str().to_owned(),
+        };
+        let links = Links::new(
+            self.world.network.clone(),
+            self.peer_port.clone(),
+            me,
+            self.faults.clone(),
+            self.peer_security.clone(),
+        );
+        let describe = self.describer(identity);
+        links.set_own_info(describe(advertised(&self.config, identity, self.peer_port.at)));
+        links.require_version(identity.version);
+        links
+    }
+
+    /// Returns a function that describes this node to its peers, given the address that they dial.
+    fn describer(&self, identity: &StoredIdentity) -> impl Fn(String) -> NodeInfo + use<> {
+        let config = self.config.clone();
+        let identity = identity.clone();
+        let http = self.http;
+        let start = Some(self.incarnation);
+        let memory = Some(self.budget.bytes() as u64);
+        move |peer| NodeInfo { start, memory, ..own_info(&config, &identity, http, peer) }
+    }
+
+    /// Starts `cp` and `ap` concurrently. On a full disk, `cp` starts later in the background.
+    async fn start_registries(
+        &mut self,
+        identity: &StoredIdentity,
+        peers: &ClusterLinks,
+    ) -> Result<Arc<NodeView>, NodeError> {
+        let raft = RaftConfig {
+            founds: identity.node == 1,
+            cluster_members: identity.members.clone(),
+            meter: self.meter.clone(),
+            ..raft_config(&self.config, identity.node, &self.world, &self.budget)
+        };
+        let gossip = GossipConfig {
+            removed: identity.removed.clone(),
+            is_joining: identity.joining,
+            budget: self.budget.clone(),
+            ..gossip_config(&self.config, identity.node, &self.world, &peers.addresses)
+        };
+
+        let links = peers.links.clone();
+        let cp = Arc::new(CpSlot::new(&raft));
+        let slot = Arc::downgrade(&cp);
+        links.set_leader_source(move || slot.upgrade()?.get()?.registry.working_leader());
+        let starting_cp = async { cp.try_start(&raft, &links).await.map_err(NodeError::from) };
+        let starting_ap = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
+        let starting = async { tokio::try_join!(starting_cp, starting_ap) };
+        let (_, gossip) = waiting_for_disk(starting, &self.config.data, &self.waiting).await?;
+        self.spawn(cp.clone().start_when_there_is_room(raft, links.clone()));
+
+        Ok(Arc::new(NodeView {
+            links,
+            cp,
+            gossip: Arc::new(gossip),
+            identity: self.store.clone(),
+            faults_enabled: self.config.faults_enabled,
+            budget: self.budget.clone(),
+            suspension: peers.suspension.clone(),
+            started: Instant::now(),
+        }))
+    }
+
+    /// Spawns the tasks that admit newcomers, follow the membership and monitor the node. Returns
+    /// a channel that reports this node's removal.
+    fn follow_cluster(
+        &mut self,
+        id: NodeId,
+        view: &Arc<NodeView>,
+        seed_requests: mpsc::Receiver<Link>,
+    ) -> watch::Receiver<Option<String>> {
+        let seed = Seed {
+            links: view.links.clone(),
+            identity: self.store.clone(),
+            cp: view.cp.clone(),
+            suspension: view.suspension.clone(),
+        };
+        let respond = move |name, version, request| seed.clone().answer(name, version, request);
+        self.spawn(newcomers::answer_all(seed_requests, respond));
+
+        let (removed, removed_seen) = watch::channel(None);
+        let follower = Follower {
+            id,
+            speaks: self.config.versions,
+            world: self.world.clone(),
+            links: view.links.clone(),
+            identity: self.store.clone(),
+            gossip: view.gossip.clone(),
+            cp: view.cp.clone(),
+            removed,
+        };
+        self.spawn(follower.run());
+
+        let monitor = Monitor::new(self.meter.clone(), self.connections.clone(), self.config.data.clone());
+        self.spawn(monitor.run(Arc::downgrade(view)));
+        self.spawn(observe_usage(Arc::downgrade(view), self.credentials.clone()));
+        removed_seen
+    }
+
+    fn build_service(&self, view: &Arc<NodeView>, members: BTreeMap<NodeId, String>) -> Service {
+        let slot = view.cp.clone();
+        let receivers = move || match slot.get().map(|raft| raft.status().members) {
+            Some(log) if !log.is_empty() => log.into_iter().map(|(id, member)| (id, member.peer)).collect(),
+            // `ap` serves before this node's log has the members.
+            Some(_) | None => members.clone(),
+        };
+        let ap = view.gossip.registry.clone();
+        let router = MessageRouter::start(view.cp.clone(), ap.clone(), view.links.clone(), receivers);
+        let backends = Backends {
+            cp: view.cp.clone(),
+            ap,
+            messages: Arc::new(router),
+            cluster: view.clone(),
+            meter: self.meter.clone(),
+        };
+        #[cfg(feature = "flaws")]
+        let backends = super::flaws::wrap_registries(&self.config.flaws, &self.world, &view.cp, backends);
+
+        let service = Service::new(backends).with_connections(self.connections.clone());
+        match self.credentials.clone() {
+            Some(credentials) => service.with_credentials(credentials),
+            None => service,
+        }
+    }
+
+    fn open_to_clients(
+        mut self,
+        identity: StoredIdentity,
+        view: &NodeView,
+        service: Service,
+        removed: watch::Receiver<Option<String>>,
+    ) -> RunningNode {
+        let refused_callers = service.refused_callers().clone();
+        self.spawn(refused_callers.clone().summarise());
+
+        let config = self.config;
+        let api = http::router(HttpState {
+            service,
+            node: identity.node,
+            cluster_id: identity.cluster,
+            default_mode: config.mode,
+            allow_origins: config.allowed_origins.clone(),
+            allow_hosts: config.allowed_hosts.clone(),
+            max_in_flight: config.max_in_flight,
+            max_streams: config.client_limits().streams,
+            control: config.control,
+            max_body_bytes: self.budget.bodies(),
+        });
+        view.gossip.open_to_clients();
+        self.api_slot.set(api.clone());
+        self.waiting.send_replace(String::new());
+        self.tasks.extend(self.reloader.start().map(|task| task.abort_handle()));
+
+        RunningNode {
+            id: identity.node,
+            mode: config.mode,
+            http: self.http,
+            peer: view.links.local_addr(),
+            scheme: config.security.http_scheme(),
+            notices: Vec::from_iter(memory_notice(&config)),
+            api,
+            cp: view.cp.clone(),
+            gossip: view.gossip.clone(),
+            links: view.links.clone(),
+            waiting: self.waiting,
+            stop_http: self.stop_http,
+            serving: self.serving,
+            tasks: self.tasks,
+            refused_callers,
+            _starts: self.starts_file,
+            is_joining: identity.joining,
+            removed,
+        }
+    }
+
+    /// Spawns a task that runs until the node stops.
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.push(tokio::spawn(task).abort_handle());
+    }
+}
+
+/// Returns the name from the flags, or else from the data directory, or else from the host name.
+async fn choose_name(config: &Config, world: &World) -> Result<String, NodeError> {
+    let disk = world.disk.clone();
+    let data = config.data.clone();
+    let stored_name = world.spawn_blocking(move || identity::stored_name(&*disk, &data));
+    let name = config.name.clone().or(stored_name.await.map_err(stopped_early)?);
+    Ok(name.unwrap_or_else(|| default_name(&host_name(), config.peer.port())))
+}
+
+async fn open_identity(config: Arc<Config>, world: &World, name: String) -> Result<StoredIdentity, NodeError> {
+    let own_world = world.clone();
+    let opening =
+        move || identity::open(&own_world, &config.data, &name, config.cluster_id.as_deref(), config.versions);
+    Ok(world.spawn_blocking(opening).await.map_err(stopped_early)??)
+}
+
+fn memory_notice(config: &Config) -> Option<String> {
+    let has = config.memory >> 20;
+    let needs = BUDGET_MIN >> 20;
+    (config.memory < BUDGET_MIN)
+        .then(|| format!("this node may be killed: its cgroup has {has} MiB; give it {needs} MiB or more"))
+}
+
+/// Waits until a node with an empty disk has a cluster, and closes its links.
+async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
+    let (questions, answering) = (me.links.accept(Purpose::Founding), me.clone());
+    let record = tokio::select! {
+        biased;
+        () = newcomers::answer_all(questions, move |_, version, _| ready(answering.answer(version))) => pending().await,
+        record = me.find_cluster(waiting) => record,
+    };
+    me.links.close();
+    record
+}
+
+/// Returns what a node says about itself, as far as its flags and its directory have it.
+fn own_info(config: &Config, identity: &StoredIdentity, http: SocketAddr, peer: String) -> NodeInfo {
+    // A node that listens on all addresses is reached at the host that its peers dial.
+    let address = match peer.rsplit_once(':').filter(|_| http.ip().is_unspecified()) {
+        Some((host, _)) => format!("{host}:{}", http.port()),
+        None => http.to_string(),
+    };
+    NodeInfo {
+        name: identity.name.clone(),
+        release: RELEASE.to_owned(),
+        versions: config.versions,
+        disk: identity.disk,
+        http: config.advertise_http.clone().unwrap_or_else(|| format!("{}://{address}", config.security.http_scheme())),
+        peer,
+        ..NodeInfo::default()
+    }
+}
+
+/// Returns the address that other nodes are given for this one. The address on record counts only
+/// if it can lead to where this node listens.
+fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> String {
+    let known = identity.members.get(&identity.node).map(|me| &me.addr).filter(|known| leads_to(known, at));
+    let address = config.advertise_peer.as_ref().or(known).cloned();
+    address.unwrap_or_else(|| {
+        if at.ip().is_unspecified() { format!("{}:{}", host_name(), at.port()) } else { at.to_string() }
+    })
+}
+
+/// Does a part of the start that needs only the disk. If that takes long, the log and `/readyz` say
+/// so.
+async fn waiting_for_disk<T>(work: impl Future<Output = T>, data: &Path, waiting: &watch::Sender<String>) -> T {
+    const SILENCE_MAX: Duration = Duration::from_secs(5);
+    let mut work = pin!(work);
+    if let Ok(done) = timeout(SILENCE_MAX, &mut work).await {
+        return done;
+    }
+    let why = format!(
+        "this node is still reading or writing {}: unless it has much data, check whether that disk hangs",
+        data.display()
+    );
+    tracing::warn!("{why}");
+    let before = waiting.send_replace(why);
+    let done = work.await;
+    waiting.send_replace(before);
+    done
+}
+
+/// Locks the data directory, and adds this start to its list. Returns the lock and the list.
+async fn add_start(world: &World, data: PathBuf, start: u64) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
+    let disk = world.disk.clone();
+    let adding = world.spawn_blocking(move || {
+        let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
+        let locked = StartsFile::lock(&*disk, &data).map_err(unusable)?;
+        let mut file = locked.ok_or_else(|| RaftStartError::InUse { path: data.clone() })?;
+        // Release 0.2.0 kept disk space in this file. It does no harm if it cannot be removed.
+        let _ = disk.remove(&data.join("reserve"));
+        let starts = file.add(&*disk, start).map_err(unusable)?;
+        Ok((file, starts))
+    });
+    adding.await.map_err(stopped_early)?
+}
+
+fn stopped_early(why: io::Error) -> RaftStartError {
+    RaftStartError::Raft(why.to_string())
+}
+
+fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> RaftConfig {
+    let mut raft = RaftConfig::new(id, BTreeMap::new(), config.data.clone());
+    raft.timing.election_min = config.election_timeout;
+    raft.timing.election_max = 2 * config.election_timeout;
+    raft.timing.heartbeat = config.election_timeout / 4;
+    raft.flaws = config.flaw_set();
+    raft.remove_dead_after = config.remove_dead_after;
+    raft.watch_history = config.watch_history;
+    (raft.world, raft.budget) = (world.clone(), budget.clone());
+    raft.log_limits.cache_bytes = budget.log_cache();
+    if let Some(tiny) = config.thresholds {
+        (raft.snapshot_every, raft.log_kept, raft.log_bytes_max) = (tiny.snapshot_every, tiny.log_kept, tiny.log_bytes);
+        raft.log_limits = LogLimits { cache_bytes: tiny.cache_bytes, journal_bytes: tiny.journal_bytes };
+    }
+    raft
+}
+
+fn gossip_config(config: &Config, id: NodeId, world: &World, members: &BTreeMap<NodeId, String>) -> GossipConfig {
+    let mut gossip = GossipConfig::new(id, members.clone(), config.data.clone());
+    // The API is served only once `cp` has started too, which a slow disk can delay.
+    gossip.is_open_to_clients = false;
+    gossip.watch_history = config.watch_history;
+    (gossip.world, gossip.seed) = (world.clone(), world.random());
+    if let Some(tiny) = config.thresholds {
+        (gossip.kept_operations, gossip.page_bytes) = (tiny.kept_operations, tiny.page_bytes);
+    }
+    #[cfg(feature = "flaws")]
+    super::flaws::inject_into_gossip(config, &mut gossip);
+    gossip
+}
+
+fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Error) -> NodeError {
+    let advice = match source.kind() {
+        io::ErrorKind::AddrInUse => format!("another process listens there: stop it or choose another {flag}"),
+        io::ErrorKind::AddrNotAvailable => format!("this machine has no such address: choose another {flag}"),
+        io::ErrorKind::PermissionDenied => format!("that port needs more rights: choose another {flag}"),
+        _ => format!("choose another {flag}"),
+    };
+    NodeError::Listen { what, at, source, advice }
+}

@@ -1,0 +1,294 @@
+//! The start of a `cp` node: it opens its data, starts openraft, and spawns its tasks.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use openraft::errors::{InitializeError, RaftError};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::AbortHandle;
+
+use super::backlog::Backlog;
+use super::disk_budget::DiskBudget;
+use super::election::driver::Elector;
+use super::forward::{self, Forwarder};
+use super::leadership::{Contacts, LeaderStatus, Leadership, update_leader_status};
+use super::lease::expiry::LeaseExpiry;
+use super::lease::keep_alive::LeaseRenewer;
+use super::lease::timers::LeaseClock;
+use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
+use super::log::fault::DiskFaultSwitch;
+use super::log::store::{CloseSignal, LogStore};
+use super::network::NetworkFactory;
+use super::node::{RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure};
+use super::propose::proposals;
+use super::reads::{ReadContext, Reads};
+use super::registry::RaftRegistry;
+use super::rpc::RpcServer;
+use super::snapshot::SnapshotStore;
+use super::state_machine::{Raft, StateMachine, StateView};
+use super::trim::{SlowFollowers, Trimmer};
+use super::watch::{WatchSource, cluster_hash};
+use crate::feed::Feed;
+use crate::net::link::Link;
+use crate::net::links::{Links, Purpose};
+
+/// Backups written at once. Each keeps a thread and an old table until its caller has read
+/// everything.
+const BACKUPS_MAX: usize = 4;
+
+/// Opens the data directory, takes the links of `cp`, and runs.
+pub fn start(config: RaftConfig, links: Links) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
+    // Boxed, so that it is compiled in this crate alone, and not again in the tests.
+    Box::pin(start_parts(config, links))
+}
+
+async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftStartError> {
+    // Taken at once, so that a peer that connects while the disk is being read waits and is not
+    // refused.
+    let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
+    let incoming = purposes.map(|purpose| links.accept(purpose));
+    let forwarded = links.accept(Purpose::Forward);
+
+    let disk_fault = DiskFaultSwitch::default();
+    let (log, closed, snapshots) = open(&config, &links, disk_fault.clone()).await?;
+    log.sync_times().record_in(config.meter.log_syncs.clone());
+    let snapshots_closed = snapshots.when_closed();
+    let bootstraps = config.founds && log.is_pristine();
+
+    let consensus = start_consensus(&config, &links, log, &snapshots).await?;
+    let slow_followers = consensus.slow_followers.clone();
+    // Watches end when this channel closes.
+    let leader_status = watch::Sender::new(LeaderStatus::default());
+    let registry = Arc::new(build_registry(&config, &links, consensus, leader_status.subscribe()));
+    let raft = registry.raft.clone();
+
+    let trimmer = Trimmer {
+        raft: raft.clone(),
+        log: registry.log.clone(),
+        snapshots: snapshots.clone(),
+        snapshot_every: config.snapshot_every,
+        entries_kept: config.log_kept,
+        bytes_max: config.log_bytes_max,
+        view: registry.view.clone(),
+        disk: registry.disk.clone(),
+        flaws: config.flaws,
+        slow_followers: slow_followers.clone(),
+    };
+    trimmer.measure_disk().await;
+
+    let mut tasks = vec![
+        spawn(update_leader_status(registry.leadership.clone(), config.timing, leader_status)),
+        spawn(trimmer.run()),
+    ];
+    tasks.extend(serve_peers(&registry, &snapshots, incoming, forwarded));
+    tasks.extend(spawn_maintenance(&config, &registry));
+    if bootstraps {
+        tasks.push(spawn(bootstrap(raft.clone(), config)));
+    }
+    Ok(RaftNode {
+        registry,
+        cluster: links.identity().cluster.clone(),
+        disk_fault,
+        raft,
+        tasks,
+        closed,
+        snapshots,
+        snapshots_closed,
+        backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+        slow_followers,
+    })
+}
+
+async fn open(
+    config: &RaftConfig,
+    links: &Links,
+    fault: DiskFaultSwitch,
+) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
+    let (data, world, limits) = (config.data_dir.clone(), config.world.clone(), config.log_limits);
+    let barrier = config.barrier;
+    let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
+    let opening = move || {
+        let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
+        world.disk.create_directory(&data).map_err(unusable)?;
+        let required = owner.check(&*world.disk, &data)?;
+        world.disk.wait_when_full(&data.join("snap"));
+        world.disk.wait_when_full(&data.join("raft"));
+        let snapshots =
+            SnapshotStore::open(&world, &data.join("snap"), required, fault.wrap(&world, Box::new(Fdatasync)))?;
+        let (log, closed) =
+            LogStore::open(&world, &data.join("raft"), required, fault.wrap(&world, barrier()), limits)?;
+        snapshots.check_log(&log)?;
+        if !required {
+            owner.claim(&*world.disk, &data).map_err(unusable)?;
+        }
+        Ok((log, closed, snapshots))
+    };
+    config.world.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
+}
+
+/// openraft, and the state that its log, its state machine and its network share with the node.
+struct Consensus {
+    raft: Raft,
+    log: LogStore,
+    view: StateView,
+    lease_clock: Arc<LeaseClock>,
+    contacts: Arc<Contacts>,
+    slow_followers: Arc<SlowFollowers>,
+}
+
+async fn start_consensus(
+    config: &RaftConfig,
+    links: &Links,
+    log: LogStore,
+    snapshots: &Arc<SnapshotStore>,
+) -> Result<Consensus, RaftStartError> {
+    let raft_config = openraft_config(config, links.identity().cluster.clone())?;
+    let contacts = Arc::new(Contacts::default());
+    let network = NetworkFactory::new(links.clone(), contacts.clone(), config.timing.election_max);
+    let slow_followers = network.slow_followers();
+
+    let lease_clock = Arc::new(LeaseClock::default());
+    let durable = Some(log.durable());
+    let events = Feed::of_events(config.watch_history, config.budget.history());
+    let (machine, view) = StateMachine::new(snapshots.clone(), durable, events, lease_clock.clone());
+
+    let starting = Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine);
+    let raft = starting.await.map_err(|error| match error {
+        openraft::errors::Fatal::StorageError(e) => {
+            RaftStartError::Damaged { path: config.data_dir.clone(), why: e.to_string() }
+        }
+        other => RaftStartError::Raft(other.to_string()),
+    })?;
+    Ok(Consensus { raft, log, view, lease_clock, contacts, slow_followers })
+}
+
+/// Builds the parts that serve clients.
+fn build_registry(
+    config: &RaftConfig,
+    links: &Links,
+    consensus: Consensus,
+    leader_status: watch::Receiver<LeaderStatus>,
+) -> RaftRegistry {
+    let Consensus { raft, log, view, lease_clock, contacts, .. } = consensus;
+    let leadership = Arc::new(Leadership::new(config.node, &raft, view.clone(), contacts.clone(), config.timing));
+    let addresses = leadership.clone();
+    let forwarder = Forwarder::new(links.clone(), contacts.clone(), move |node| addresses.address(node));
+    let reads = Arc::new(Reads::new(ReadContext {
+        raft: raft.clone(),
+        leadership: leadership.clone(),
+        forwarder: forwarder.clone(),
+        view: view.clone(),
+        log: log.clone(),
+        timing: config.timing,
+    }));
+    let renewer = Arc::new(LeaseRenewer {
+        view: view.clone(),
+        reads: reads.clone(),
+        clock: lease_clock,
+        leadership: leadership.clone(),
+        flaws: config.flaws,
+    });
+    let watches = WatchSource {
+        cluster: cluster_hash(&links.identity().cluster),
+        feed: view.events().clone(),
+        leader_status,
+        progress_period: config.watch_progress,
+    };
+
+    RaftRegistry {
+        node: config.node,
+        raft: raft.clone(),
+        view,
+        log,
+        proposals: proposals(raft.clone(), leadership.clone()),
+        backlog: Backlog::default(),
+        admission: Default::default(),
+        leadership,
+        keep_alives: renewer.batcher(),
+        renewer,
+        links: links.clone(),
+        forwarder,
+        reads,
+        world: config.world.clone(),
+        commands: RaftRegistry::commands(),
+        budget: config.budget.clone(),
+        disk: DiskBudget::new(&config.world, &config.data_dir),
+        quorum_room: std::sync::Mutex::default(),
+        flaws: config.flaws,
+        watches,
+        contacts,
+        timing: config.timing,
+        change: tokio::sync::Mutex::default(),
+    }
+}
+
+/// Spawns the tasks that take part in elections and respond to peers.
+fn serve_peers(
+    registry: &Arc<RaftRegistry>,
+    snapshots: &Arc<SnapshotStore>,
+    incoming: [mpsc::Receiver<Link>; 4],
+    forwarded: mpsc::Receiver<Link>,
+) -> Vec<AbortHandle> {
+    let elector = Arc::new(Elector::new(registry.clone()));
+    let server = RpcServer {
+        links: registry.links.clone(),
+        raft: registry.raft.clone(),
+        log: registry.log.clone(),
+        disk: registry.disk.clone(),
+        elector: elector.clone(),
+        contacts: registry.contacts.clone(),
+        timing: registry.timing,
+        snapshots: snapshots.clone(),
+    };
+    let responder = registry.clone();
+    let respond = move |request, deadline| {
+        let registry = responder.clone();
+        async move { registry.answer_peer(request, deadline).await }
+    };
+
+    let mut tasks = incoming.map(|links| spawn(server.clone().serve(links))).to_vec();
+    tasks.push(spawn(elector.run()));
+    tasks.push(spawn(forward::serve(forwarded, registry.contacts.clone(), respond)));
+    tasks
+}
+
+/// Spawns the tasks that watch for failures, expire leases and maintain the membership.
+fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<AbortHandle> {
+    let RaftRegistry { raft, view, log, leadership, .. } = &**registry;
+    let leases = LeaseExpiry {
+        world: config.world.clone(),
+        raft: raft.clone(),
+        view: view.clone(),
+        clock: registry.renewer.clock.clone(),
+        expired: config.meter.leases_expired.clone(),
+        leadership: leadership.clone(),
+        log: log.clone(),
+        timing: config.timing,
+        flaws: config.flaws,
+    };
+    vec![
+        spawn(end_node_when_raft_fails(raft.clone(), config.world.clone())),
+        spawn(stop_on_failure(raft.clone(), view.clone(), leadership.clone())),
+        spawn(leases.run()),
+        spawn(registry.clone().finish_changes()),
+        spawn(registry.clone().note_addresses()),
+        spawn(registry.clone().promote_newcomers(config.remove_dead_after)),
+    ]
+}
+
+/// Writes the first members to an empty log.
+async fn bootstrap(raft: Raft, config: RaftConfig) {
+    match raft.initialize(config.cluster_members).await {
+        Ok(()) => {}
+        // Written before a crash.
+        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+        Err(RaftError::Fatal(_)) => {}
+        Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {
+            (config.world.fatal)(&format!("this node is not among the members it was given: {e}"));
+        }
+    }
+}
+
+fn spawn(task: impl Future<Output: Send> + Send + 'static) -> AbortHandle {
+    tokio::spawn(task).abort_handle()
+}
