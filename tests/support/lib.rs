@@ -6,7 +6,6 @@ pub mod clusters;
 pub mod generated_histories;
 pub mod memory_registry;
 pub mod porcupine;
-pub mod process_usage;
 pub mod stream;
 pub mod view;
 
