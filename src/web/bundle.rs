@@ -6,7 +6,7 @@
 /// Joins `modules` into one strict script, without their imports and the keyword `export`.
 ///
 /// All top-level names then share one scope. The script does what the modules would do if no name
-/// is defined twice, and if each module imports only from earlier ones. `tests/tidy` checks both.
+/// is defined twice, and if each module imports only from earlier ones.
 pub fn bundle(modules: &[&str]) -> String {
     let mut script = String::from("\"use strict\";\n");
     let mut in_import = false;

@@ -5,7 +5,6 @@
 mod gate;
 mod install;
 mod layers;
-mod scripts;
 mod style;
 
 use std::fs;

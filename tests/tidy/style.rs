@@ -10,7 +10,7 @@ const FILE_LINES_MAX: usize = 700;
 const COMMENT_COLUMNS_MAX: usize = 100;
 /// Words that names were made of before this project used those of its trade. Each is paired with
 /// what to say instead; docs/architecture.md has the glossary.
-pub const GONE_WORDS: &[(&str, &str)] = &[
+const GONE_WORDS: &[(&str, &str)] = &[
     ("adoption", "handover"),
     ("aim", "target"),
     ("belief", "lease validity"),
@@ -182,6 +182,26 @@ fn the_architecture_page_names_every_directory_and_only_files_that_exist() {
     let names = directories.map(|path| format!("{}/", path.strip_prefix(root()).unwrap().display()));
     let missing = names.filter(|name| !named.contains(name.as_str())).collect::<Vec<_>>();
     assert_eq!(missing, Vec::<String>::new(), "the page does not name these");
+}
+
+/// The modules of a page share one scope (`src/web/bundle.rs`). A browser rejects a second constant
+/// with the same name, but a second function silently replaces the first.
+#[test]
+fn no_page_defines_a_javascript_function_twice() {
+    for page in ["src/server/live_page/mod.rs", "src/referee/report/page.rs"] {
+        let text = read(page);
+        let mut names = BTreeSet::new();
+        for module in text.split('"').filter(|path| path.ends_with(".js")) {
+            let script = fs::read_to_string(root().join(page).with_file_name(module)).unwrap();
+            for line in script.lines() {
+                let line = line.trim_start_matches("export ").trim_start_matches("async ");
+                if let Some((name, _)) = line.strip_prefix("function ").and_then(|rest| rest.split_once('(')) {
+                    assert!(names.insert(name.to_owned()), "{module} defines {name} again");
+                }
+            }
+        }
+        assert!(names.len() > 20, "{page} has only {names:?}");
+    }
 }
 
 #[test]
