@@ -69,8 +69,11 @@ fn the_tests_that_found_md_names_exist() {
     let page = read("tests/found.md");
     let names = named(&page);
     assert!(names.len() > 20, "{names:?}");
+    // A macro in this file generates one test for each line of a table.
+    let generated = read("tests/simulation/flaws.rs");
     for name in names {
-        assert!(code.iter().any(|source| source.text.contains(&format!("fn {name}("))), "there is no {name}");
+        let is_function = code.iter().any(|source| source.text.contains(&format!("fn {name}(")));
+        assert!(is_function || generated.contains(&format!(" {name}:")), "there is no {name}");
     }
 }
 
