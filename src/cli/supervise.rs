@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde::{Deserialize, Serialize};
 
-use super::program::die_with_parent;
-
 /// The pause before a child is started again, so that a child that cannot run does not keep the
 /// machine busy.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -186,7 +184,7 @@ fn run(program: &impl Program, shared: &Shared) -> std::io::Result<Option<ExitSt
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     // Ctrl-C must reach only the parent, which then stops its children in order.
     command.process_group(0);
-    die_with_parent(&mut command);
+    quorate_process::tie_to_parent(&mut command);
     let (mut child, pid) = {
         let mut state = shared.lock();
         if state.stopping {

@@ -64,7 +64,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/systems", &["checker", "run", "formats", "report"]),
 ];
 /// The crates whose files are one layer.
-const FLAT: &[&str] = &["client", "cli", "main", "patches"];
+const FLAT: &[&str] = &["client", "cli", "main", "patches", "process"];
 
 /// What files may not use, by the beginning of their path below `src`.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[

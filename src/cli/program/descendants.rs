@@ -3,7 +3,6 @@
 //! On Linux an orphan becomes a child of this process. So no descendant can leave the tree, and
 //! this process has descendants exactly as long as it has children. Elsewhere orphans get away.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::c_int;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -12,6 +11,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use libc::pid_t;
+use quorate_process::descendants_without;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
 use super::signals;
@@ -35,13 +35,6 @@ pub enum ChildEvent {
 pub fn adopt_orphans() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-    Ok(())
-}
-
-/// Makes the kernel kill this process when the thread that started it ends.
-pub fn die_with_parent() -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     Ok(())
 }
 
@@ -79,7 +72,7 @@ fn has_child(id: WaitId<'_>) -> bool {
 pub fn kill_all(spared: &mut Vec<pid_t>) -> bool {
     let mut last_end = Instant::now();
     while last_end.elapsed() < KILL_TIMEOUT {
-        let found = list_without(spared);
+        let found = descendants_without(spared);
         // A child is listed until it is reaped, so an empty list has missed no descendant.
         if found.is_empty() && !spared.is_empty() {
             return true;
@@ -115,96 +108,11 @@ fn kill_successors(ended: pid_t, spared: &[pid_t]) {
 
 /// Returns the descendants of this process, parents first.
 pub fn list() -> Vec<pid_t> {
-    list_without(&[])
+    descendants_without(&[])
 }
 
 /// Returns the children of this process.
 pub fn children() -> Vec<pid_t> {
     let found = if has_children() { list() } else { Vec::new() };
     found.into_iter().filter(|pid| is_child(*pid)).collect()
-}
-
-/// Returns the descendants of a process, given each process with its parent. Parents come first, so
-/// that a script gets its signal before it sees its child end and runs the next line.
-/// `unlisted` returns further children of a process. The spared ones are left out with theirs.
-fn below(
-    root: pid_t,
-    parents: &BTreeMap<pid_t, pid_t>,
-    unlisted: impl Fn(pid_t) -> Vec<pid_t>,
-    is_spared: impl Fn(pid_t) -> bool,
-) -> Vec<pid_t> {
-    let mut children = HashMap::<pid_t, Vec<pid_t>>::new();
-    for (pid, parent) in parents {
-        children.entry(*parent).or_default().push(*pid);
-    }
-
-    let mut found = vec![root];
-    let mut seen = HashSet::from([root]);
-    let mut next = 0;
-    while let Some(&parent) = found.get(next) {
-        let mut own = children.remove(&parent).unwrap_or_default();
-        // Only listed processes are asked, so that a chain of forks cannot prolong the search.
-        if parents.contains_key(&parent) {
-            own.extend(unlisted(parent));
-        }
-        own.retain(|child| seen.insert(*child) && !(parent == root && is_spared(*child)));
-        found.extend(own);
-        next += 1;
-    }
-    found.split_off(1)
-}
-
-/// Returns the children of a process, including those that `/proc` does not list.
-///
-/// With `hidepid`, even a process of the same user is hidden if it has a file capability or is not
-/// dumpable. The hidden children of a hidden process are found once their parent has been killed,
-/// because this process then adopts them. Some kernels lack these files, and they can miss a child
-/// while its siblings exit, so they only add to the list.
-#[cfg(target_os = "linux")]
-fn children_of(pid: pid_t) -> Vec<pid_t> {
-    let mut children = Vec::new();
-    for thread in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
-        let ids = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        children.extend(ids.split_whitespace().filter_map(|id| id.parse::<pid_t>().ok()));
-    }
-    children
-}
-
-/// Returns the descendants of this process, without some children and their descendants.
-#[cfg(target_os = "linux")]
-fn list_without(spared: &[pid_t]) -> Vec<pid_t> {
-    use std::fs;
-    // The name of a process is in these files, and can have any bytes.
-    let read = |path: String| fs::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
-    let parent = |pid: pid_t| {
-        let stat = read(format!("/proc/{pid}/stat"))?;
-        Some((pid, stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?))
-    };
-    // A process has one id in each namespace, from that of /proc down to its own.
-    let ids = |process: &str| -> Option<Vec<pid_t>> {
-        let status = read(format!("/proc/{process}/status"))?;
-        let line = |name| status.lines().find_map(|line| line.strip_prefix(name));
-        line("NSpid:").or_else(|| line("Pid:"))?.split_whitespace().map(|id| id.parse().ok()).collect()
-    };
-    let Some(own) = ids("self") else { return Vec::new() };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let local = |pid: pid_t| match own.len() - 1 {
-        0 => Some(pid),
-        // /proc belongs to an outer namespace, and its ids mean other processes here.
-        depth => ids(&pid.to_string())?.get(depth).copied(),
-    };
-    let parents = entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?));
-    let is_spared = |pid| local(pid).is_some_and(|pid| spared.contains(&pid));
-    below(own[0], &parents.collect(), children_of, is_spared).into_iter().filter_map(local).collect()
-}
-
-#[cfg(not(target_os = "linux"))]
-fn list_without(spared: &[pid_t]) -> Vec<pid_t> {
-    let table = std::process::Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
-    let table = String::from_utf8(table.map(|table| table.stdout).unwrap_or_default()).unwrap_or_default();
-    let parents = table.lines().filter_map(|line| {
-        let mut ids = line.split_whitespace().map(str::parse);
-        Some((ids.next()?.ok()?, ids.next()?.ok()?))
-    });
-    below(std::process::id() as pid_t, &parents.collect(), |_| Vec::new(), |pid| spared.contains(&pid))
 }

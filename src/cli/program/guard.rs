@@ -129,7 +129,7 @@ fn fork_command(setup: &Setup, parent: u32) -> io::Result<(pid_t, PipeWriter)> {
         0 => drop(start),
         child => return Ok((child, start)),
     }
-    if descendants::die_with_parent().and_then(|()| started.read_exact(&mut [0])).is_err() {
+    if quorate_process::die_with_parent().and_then(|()| started.read_exact(&mut [0])).is_err() {
         process::exit(1);
     }
     let mut command = Command::new(&setup.command[0]);

@@ -83,7 +83,7 @@ impl ChildProgram {
         let (questions, theirs) = std::os::unix::net::UnixStream::pair()?;
         let mut process = helper(probe::NAME);
         process.stdin(OwnedFd::from(theirs)).stderr(Stdio::null());
-        die_with_parent(&mut process);
+        quorate_process::tie_to_parent(&mut process);
         let pid = relay.children().spawn(process).context("cannot start the signal probe")?;
         relay.use_probe(probe::Probe::new(pid, questions));
         program.order(&Order::Start);
@@ -236,11 +236,4 @@ pub fn exit_as(status: ExitStatus) -> ExitCode {
         signals::die_of(signal);
     }
     ExitCode::from(status.code().unwrap_or_default() as u8)
-}
-
-/// Makes the kernel kill the child when the thread that started it ends. Only Linux can do that.
-pub fn die_with_parent(command: &mut Command) {
-    // SAFETY: between fork and exec the closure makes one system call and touches no memory of the
-    // parent.
-    unsafe { command.pre_exec(descendants::die_with_parent) };
 }

@@ -13,7 +13,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_process::{descendants_of, tie_to_parent};
+use rustix::process::{Pid, RawPid, Signal, kill_process};
 use tokio::time::Instant;
 
 use super::lock;
@@ -58,27 +59,13 @@ impl ChildSpawner {
     /// Starts a child with a pipe as its standard input.
     pub fn spawn(&self, mut command: Command) -> io::Result<Child> {
         command.stdin(Stdio::piped());
-        die_with_parent(&mut command);
+        tie_to_parent(&mut command);
         let (reply, child) = channel();
         let ended = || io::Error::other("the thread that starts children has ended");
         self.requests.send((command, reply)).map_err(|_| ended())?;
         child.recv().map_err(|_| ended())?
     }
 }
-
-/// Makes the kernel kill the child when the thread that starts it ends. Linux only.
-#[cfg(target_os = "linux")]
-pub fn die_with_parent(command: &mut Command) {
-    use std::os::unix::process::CommandExt;
-    // SAFETY: between fork and exec the closure makes one system call and touches no memory of the
-    // parent.
-    unsafe {
-        command.pre_exec(|| Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?));
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-pub fn die_with_parent(_command: &mut Command) {}
 
 /// Asks children to end (SIGTERM), and kills those that are not done in time. Returns whether all
 /// ended by themselves.
@@ -292,28 +279,11 @@ fn kill_tree(mut child: Child) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn signal_all(processes: &[Pid], signal: Signal) {
-    for process in processes {
+fn signal_all(processes: &[RawPid], signal: Signal) {
+    for process in processes.iter().copied().filter_map(Pid::from_raw) {
         // The process may have ended by itself.
-        let _ = kill_process(*process, signal);
+        let _ = kill_process(process, signal);
     }
-}
-
-/// Returns the processes that a child has started, and theirs. Without /proc there are none.
-fn descendants_of(child: &Child) -> Vec<Pid> {
-    let with_parent = |entry: io::Result<fs::DirEntry>| {
-        let entry = entry.ok()?;
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        // The format is PID (NAME) STATE PARENT …, and the name may contain anything.
-        Some((pid, Pid::from_raw(stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?)?))
-    };
-    let mut others: Vec<_> = fs::read_dir("/proc").into_iter().flatten().filter_map(with_parent).collect();
-    let mut family = vec![Pid::from_child(child)];
-    while let Some(at) = others.iter().position(|(_, parent)| family.contains(parent)) {
-        family.push(others.swap_remove(at).0);
-    }
-    family.split_off(1)
 }
 
 /// Returns the last lines of a log that are not empty.
