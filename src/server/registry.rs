@@ -216,6 +216,9 @@ impl From<CommandFailure> for FailureReason {
 pub const REFUSED_META_LEN_MAX: usize = 1 << 20;
 
 /// Empties the metas of a batch's refusals beyond [`REFUSED_META_LEN_MAX`].
+///
+/// Outcomes leave a node in two places, and each has to bound its own buffer: the HTTP response in
+/// either mode, and the Raft leader's response to a follower that has forwarded the batch.
 pub fn limit_refused_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcome>) {
     let mut len = 0;
     for outcome in outcomes {

@@ -158,6 +158,9 @@ impl Transport for SystemTransport {
         addresses_of(name, None).await
     }
 
+    /// Starts new attempts until one completes, even if the name has only one address, so that a
+    /// link returns quickly after a partition. The client library tries each address only once,
+    /// because a client can fail over to another server.
     async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
         let last = self.reached.lock().unwrap_or_else(PoisonError::into_inner).get(name).copied();
         let mut addresses = addresses_of(name, last).await?;
