@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::{Breach, Source, assert_none, root};
+use super::{Breach, Source, assert_none, read, root};
 
 /// What users read or run. `src` is included because of the hints in error messages.
 const PLACES: &[&str] =
@@ -53,6 +53,20 @@ fn every_documented_installation_uses_the_dist_profile() {
     let files = PLACES.iter().flat_map(|place| text_files(&root().join(place)));
     let checked = files.filter(|source| source.file != Path::new(DEMONSTRATION));
     assert_none(checked.flat_map(|source| breaches(&source)).collect());
+}
+
+/// `dist` inherits the package overrides of `release`, which take precedence over its own level.
+#[test]
+fn the_dist_profile_fully_optimises_every_crate() {
+    let manifest = read("Cargo.toml");
+    let overrides = |profile: &str| {
+        let (_, rest) = manifest.split_once(&format!("[profile.{profile}.package]")).unwrap();
+        let table = rest.lines().take_while(|line| !line.starts_with('['));
+        table.filter_map(|line| line.split_once(" = ")).collect::<Vec<_>>()
+    };
+    let undone = overrides("release").into_iter().map(|(package, _)| (package, "{ opt-level = 3 }"));
+    assert_eq!(overrides("dist"), undone.collect::<Vec<_>>());
+    assert!(!manifest.contains("[profile.release.package."), "keep all overrides in one table");
 }
 
 #[test]
