@@ -59,14 +59,17 @@ fn every_test_is_in_one_of_the_gates() {
 /// The tests that a page names, as `file::claim`.
 fn named(page: &str) -> Vec<&str> {
     let quoted = page.split('`').skip(1).step_by(2);
-    quoted.filter(|word| word.contains("::")).map(|word| word.rsplit("::").next().unwrap_or_default()).collect()
+    quoted
+        .filter(|word| word.contains("::") && !word.contains(' '))
+        .map(|word| word.rsplit("::").next().unwrap_or_default())
+        .collect()
 }
 
-/// `tests/found.md` promises that something keeps each trap out; a test that was renamed would make that a mere word.
+/// The page cites a regression test for each bug, which is worthless if the test has been renamed.
 #[test]
-fn the_tests_that_found_md_names_exist() {
+fn the_tests_that_the_testing_page_names_exist() {
     let code = all_code();
-    let page = read("tests/found.md");
+    let page = read("docs/reliability.md");
     let names = named(&page);
     assert!(names.len() > 20, "{names:?}");
     // A macro in this file generates one test for each line of a table.
