@@ -102,7 +102,7 @@ pub mod internals {
     pub use crate::saved::write_history;
 
     pub mod faults {
-        pub use crate::run::faults::disk::SlowDisk;
+        pub use crate::run::faults::actions::SlowDisk;
         pub use crate::run::faults::schedule::Fault;
     }
 

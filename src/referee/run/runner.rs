@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::faults::actions::NemesisError;
+use super::faults::execute::NemesisError;
 use super::faults::nemesis::{carry_out, end_all};
 use super::faults::plan::FaultPlan;
 use super::faults::schedule::Schedule;

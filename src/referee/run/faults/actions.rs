@@ -2,39 +2,107 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::time::Duration;
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
-use super::active::DirectedLink;
-use super::clock::Skew;
-use super::disk::{Corrupt, CutPower, FillDisk, HangDisk, SlowDisk};
-use super::links::{Delay, DropAnswers, Lose};
-use super::membership::{Replace, Transfer};
-use super::partition::Cut;
-use super::process::{Kill, Pause};
+use super::execute::{Action, ActionResult};
 use super::schedule::Fault;
-use crate::run::history::FaultState;
 use crate::run::workload::context::RunContext;
 
-/// How long a call to the system under test may take, if there is no special reason to wait.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+/// The connection from the first node to the second.
+pub type DirectedLink = (NodeId, NodeId);
 
-/// Everything that there is to know about an action.
-pub(super) trait Action {
-    /// The effect on the nodes. The analysis uses it to decide which data may be lost.
-    const EFFECT: NodeEffect;
+/// Links that carry nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cut {
+    pub links: Vec<DirectedLink>,
+}
 
-    /// Returns the nodes that the action concerns; none if it concerns links.
-    fn nodes(&self) -> Vec<NodeId>;
+/// Links that lose a part of the messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lose {
+    pub links: Vec<DirectedLink>,
+    pub percent: u8,
+}
 
-    /// Begins the action. Its fault is among the active ones already.
-    async fn begin(&self, run: &RunContext) -> ActionResult;
+/// Links that are slower by some milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delay {
+    pub links: Vec<DirectedLink>,
+    pub ms: u32,
+}
 
-    /// Undoes the action. Its fault is among the active ones until this returns.
-    async fn end(&self, run: &RunContext, fault: &Fault) -> ActionResult;
+/// Nodes of which a part of the answers never reaches the client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DropAnswers {
+    pub nodes: Vec<NodeId>,
+    pub percent: u8,
+}
+
+/// SIGKILL, and later a start on the same disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kill {
+    pub nodes: Vec<NodeId>,
+}
+
+/// SIGSTOP, and later SIGCONT.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pause {
+    pub nodes: Vec<NodeId>,
+}
+
+/// Wall clocks that are off by some milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Skew {
+    pub offsets_ms: Vec<(NodeId, i64)>,
+}
+
+/// SIGKILL and removal for good, and later a new member with an empty disk in the same place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replace {
+    pub nodes: Vec<NodeId>,
+}
+
+/// A change of the leader. There is nothing to undo.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transfer {
+    pub to: NodeId,
+}
+
+/// SIGKILL and the loss of all unsynced data, and later a start on what is left.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutPower {
+    pub nodes: Vec<NodeId>,
+    /// True if the nodes are first brought to the instant just before a sync.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_sync: bool,
+}
+
+/// A disk without room, and later a start on the same disk with room again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FillDisk {
+    pub nodes: Vec<NodeId>,
+}
+
+/// SIGKILL, changed files and a start. Nodes that do not run on such files are repaired later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Corrupt {
+    pub nodes: Vec<NodeId>,
+    pub seed: u64,
+}
+
+/// Syncs that wait until the fault ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HangDisk {
+    pub nodes: Vec<NodeId>,
+}
+
+/// Syncs that take so many milliseconds longer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowDisk {
+    pub nodes: Vec<NodeId>,
+    pub ms: u32,
 }
 
 /// The effect of an action on the processes of its nodes. Each effect includes those before it.
@@ -49,9 +117,6 @@ pub enum NodeEffect {
     /// The nodes never come back; new members with empty disks take their places.
     Removes,
 }
-
-/// Whether the action surely succeeded, and details for the history.
-pub(super) type ActionResult = Result<(FaultState, String), NemesisError>;
 
 macro_rules! actions {
     ($($name:ident),*) => {
@@ -201,56 +266,4 @@ impl fmt::Display for ActionName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
-}
-
-/// A fault that could not begin or end. That is a failure of the referee, not of the system.
-#[derive(Debug, thiserror::Error)]
-#[error("{doing}: {error:#}")]
-pub struct NemesisError {
-    doing: String,
-    error: anyhow::Error,
-}
-
-impl NemesisError {
-    pub(super) fn new(doing: impl Into<String>, error: anyhow::Error) -> Self {
-        Self { doing: doing.into(), error }
-    }
-}
-
-pub(super) fn installed(detail: impl Into<String>) -> ActionResult {
-    Ok((FaultState::Installed, detail.into()))
-}
-
-pub(super) fn uncertain(detail: impl Into<String>) -> ActionResult {
-    Ok((FaultState::Indeterminate, detail.into()))
-}
-
-/// Calls the system for one node after the other, and stops at the first error.
-pub(super) async fn on_each<T, F: Future<Output = anyhow::Result<T>>>(
-    nodes: &[NodeId],
-    doing: &str,
-    limit: Duration,
-    call: impl Fn(NodeId) -> F,
-) -> Result<Vec<T>, NemesisError> {
-    let mut results = Vec::new();
-    for node in nodes {
-        let result = within(limit, call(*node)).await;
-        results.push(result.map_err(|error| NemesisError::new(format!("{doing} node {node}"), error))?);
-    }
-    Ok(results)
-}
-
-/// Calls the system for one node after the other, where success needs no details.
-pub(super) async fn on_all<F: Future<Output = anyhow::Result<()>>>(
-    nodes: &[NodeId],
-    doing: &str,
-    limit: Duration,
-    call: impl Fn(NodeId) -> F,
-) -> ActionResult {
-    on_each(nodes, doing, limit, call).await?;
-    installed("")
-}
-
-pub(super) async fn within<T>(limit: Duration, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    timeout(limit, call).await.unwrap_or_else(|_| Err(anyhow::anyhow!("not done within {limit:?}")))
 }

@@ -4,14 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::actions::FaultAction;
-use super::clock::Skew;
-use super::links::{Delay, DropAnswers, Lose};
+use super::actions::{Delay, DirectedLink, DropAnswers, FaultAction, Lose, Skew};
 use super::schedule::Fault;
 use crate::run::history::Side;
-
-/// The connection from the first node to the second.
-pub type DirectedLink = (NodeId, NodeId);
 
 /// All links that are cut, lose messages or are slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -185,9 +180,8 @@ fn set_worst<T: Ord + Copy>(all: &mut BTreeMap<DirectedLink, T>, link: DirectedL
 
 #[cfg(test)]
 mod tests {
+    use super::super::actions::{Cut, Kill, Pause};
     use super::super::kinds::FaultKind;
-    use super::super::partition::Cut;
-    use super::super::process::{Kill, Pause};
     use super::*;
 
     fn fault(id: u64, action: impl Into<FaultAction>) -> Fault {

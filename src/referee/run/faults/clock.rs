@@ -1,6 +1,12 @@
 //! Wall clocks that are wrong.
 
-use super::family::*;
+use rand::rngs::Xoshiro256PlusPlus;
+
+use super::actions::{FaultAction, Skew};
+use super::spec::FaultSteps::Several;
+use super::spec::{FaultSpec, FaultStep};
+use super::target::Candidates;
+use super::target::Target::BySeed;
 
 /// The jump of Jepsen's clock faults. Both offsets are far longer than any lease here.
 const JUMP_MS: i64 = 288_000;
@@ -25,40 +31,4 @@ fn skew(nodes: &Candidates, by: i64) -> FaultAction {
     offsets_ms.push((nodes.shuffled[nodes.minority], -by));
     offsets_ms.sort_unstable();
     Skew { offsets_ms }.into()
-}
-
-/// Wall clocks that are off by some milliseconds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Skew {
-    pub offsets_ms: Vec<(NodeId, i64)>,
-}
-
-impl Action for Skew {
-    const EFFECT: NodeEffect = NodeEffect::Runs;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.offsets_ms.iter().map(|(node, _)| *node).collect()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        set_clocks(run, self.nodes()).await
-    }
-
-    async fn end(&self, run: &RunContext, fault: &Fault) -> ActionResult {
-        run.active_faults().end(fault.id);
-        set_clocks(run, self.nodes()).await
-    }
-}
-
-/// Puts the clocks of these nodes into the state that the active faults give them.
-async fn set_clocks(run: &RunContext, nodes: Vec<NodeId>) -> ActionResult {
-    // One fault may end while another one begins.
-    let _turn = run.turn.lock().await;
-    for node in nodes {
-        let offset_ms = run.active_faults().clock_offset(node);
-        if let Err(error) = within(TIMEOUT, run.running.skew(node, offset_ms)).await {
-            return uncertain(format!("the clock of node {node}: {error:#}"));
-        }
-    }
-    installed("")
 }

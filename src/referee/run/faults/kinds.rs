@@ -8,42 +8,8 @@ use rand::rngs::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
 
 use super::actions::ActionName;
-use super::target::Target;
+use super::spec::{FaultSpec, FaultStep, FaultSteps};
 use super::{clock, disk, links, membership, mixed, partition, process};
-
-/// The definition of a kind of fault.
-#[derive(Clone, Copy)]
-pub struct FaultSpec {
-    /// The name of the kind in `--faults` and in files: the name in the list below, in kebab-case.
-    pub name: &'static str,
-    /// A description of the fault that follows "five servers, ".
-    pub phrase: &'static str,
-    /// The shortest time in which the fault can have an effect, an election included.
-    pub least_ms: u64,
-    /// The smallest cluster for which the fault makes sense.
-    pub least_nodes: usize,
-    pub(super) steps: FaultSteps,
-}
-
-impl FaultSpec {
-    pub(super) const fn new(name: &'static str, phrase: &'static str, steps: FaultSteps) -> Self {
-        Self { name, phrase, least_ms: 2_000, least_nodes: 3, steps }
-    }
-}
-
-/// The steps of a fault: what it does, and when.
-#[derive(Clone, Copy)]
-pub(super) enum FaultSteps {
-    /// One step, which lasts as long as the fault.
-    One(Target),
-    /// One step, with another target every second time.
-    Alternate([Target; 2]),
-    /// Several steps between two times, one after the other or overlapping.
-    Several(fn(u64, u64, &mut Xoshiro256PlusPlus) -> Vec<FaultStep>),
-}
-
-/// A target, and from when until when it is hit. Without an end, the step outlasts the run.
-pub(super) type FaultStep = (Target, u64, Option<u64>);
 
 macro_rules! fault_kinds {
     ($($kind:ident: $spec:expr,)*) => {

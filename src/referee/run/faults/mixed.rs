@@ -1,12 +1,16 @@
 //! Several faults at the same time.
 
 use rand::RngExt;
+use rand::rngs::Xoshiro256PlusPlus;
 
-use super::family::*;
+use super::actions::{Kill, Pause};
 use super::links::LOSE;
 use super::membership::REPLACE_FOLLOWER;
 use super::partition::TWO_SIDES;
-use super::process::{Kill, Pause};
+use super::spec::FaultSteps::Several;
+use super::spec::{FaultSpec, FaultStep};
+use super::target::Target;
+use super::target::Target::BySeed;
 
 /// Loss, a kill, a partition, a pause and a replaced member, each overlapping others.
 pub(super) const CHAOS: FaultSpec =

@@ -16,6 +16,7 @@ pub mod actions;
 pub mod active;
 pub mod clock;
 pub mod disk;
+pub mod execute;
 pub mod kinds;
 pub mod links;
 pub mod membership;
@@ -26,24 +27,6 @@ pub mod plan;
 pub mod probes;
 pub mod process;
 pub mod schedule;
+pub mod spec;
 pub mod stress;
 pub mod target;
-
-/// The imports that every family needs.
-mod family {
-    pub(super) use std::time::Duration;
-
-    pub(super) use quorate_api::NodeId;
-    pub(super) use rand::rngs::Xoshiro256PlusPlus;
-    pub(super) use serde::{Deserialize, Serialize};
-
-    pub(super) use super::actions::*;
-    pub(super) use super::active::DirectedLink;
-    pub(super) use super::kinds::FaultSpec;
-    pub(super) use super::kinds::FaultStep;
-    pub(super) use super::kinds::FaultSteps::{Alternate, One, Several};
-    pub(super) use super::schedule::Fault;
-    pub(super) use super::target::Candidates;
-    pub(super) use super::target::Target::{self, ByLeader, BySeed};
-    pub(super) use crate::run::workload::context::RunContext;
-}

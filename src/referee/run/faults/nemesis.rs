@@ -14,8 +14,8 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::actions::{ActionName, NemesisError, NodeEffect};
-use super::links::set_links;
+use super::actions::{ActionName, NodeEffect};
+use super::execute::{NemesisError, set_links};
 use super::plan::FaultPlan;
 use super::probes::{self, ProbedCut};
 use super::schedule::{FORMAT, Fault, Schedule};

@@ -1,9 +1,13 @@
 //! Partitions: links that carry nothing.
 
 use rand::RngExt;
+use rand::rngs::Xoshiro256PlusPlus;
 
-use super::family::*;
-use super::links::LinkAction;
+use super::actions::FaultAction;
+use super::spec::FaultSteps::{Alternate, One, Several};
+use super::spec::{FaultSpec, FaultStep};
+use super::target::Target::{ByLeader, BySeed};
+use super::target::{Candidates, Target};
 
 /// How long flapping links are cut, and how long they are whole.
 pub(super) const FLAP_MS: std::ops::Range<u64> = 700..1_500;
@@ -78,11 +82,3 @@ fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     }
     steps
 }
-
-/// Links that carry nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cut {
-    pub links: Vec<DirectedLink>,
-}
-
-impl LinkAction for Cut {}

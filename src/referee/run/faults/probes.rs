@@ -7,7 +7,8 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::active::{ActiveFaults, DirectedLink};
+use super::actions::DirectedLink;
+use super::active::ActiveFaults;
 use crate::run::history::Operation;
 use crate::run::system::Reach;
 use crate::run::workload::context::RunContext;

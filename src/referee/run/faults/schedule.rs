@@ -7,9 +7,8 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::actions::FaultAction;
+use super::actions::{Delay, DropAnswers, FaultAction, Lose};
 use super::kinds::FaultKind;
-use super::links::{Delay, DropAnswers, Lose};
 
 /// One fault, or one step of a fault that has several.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,9 +132,9 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
+    use super::super::actions::Kill;
     use super::super::kinds::FaultKinds;
     use super::super::plan::FaultPlan;
-    use super::super::process::Kill;
     use super::*;
 
     const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];

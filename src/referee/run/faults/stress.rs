@@ -14,9 +14,8 @@ use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::actions::FaultAction;
+use super::actions::{Delay, FaultAction};
 use super::kinds::FaultKind;
-use super::links::Delay;
 use super::plan::FaultPlan;
 use super::schedule::Fault;
 use super::target::Candidates;

@@ -5,9 +5,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::actions::FaultAction;
-use super::active::DirectedLink;
-use super::partition::Cut;
+use super::actions::{Cut, DirectedLink, FaultAction};
 
 /// A function that chooses what to hit, and returns the action that does it.
 #[derive(Clone, Copy, Debug)]

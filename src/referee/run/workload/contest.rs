@@ -316,8 +316,8 @@ fn suffix(k: usize) -> char {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::run::faults::actions::Cut;
     use crate::run::faults::kinds::{FaultKind, FaultKinds};
-    use crate::run::faults::partition::Cut;
     use crate::run::faults::plan::FaultPlan;
 
     fn ms(ms: u64) -> Duration {

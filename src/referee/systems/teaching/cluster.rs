@@ -18,7 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::protocol::{Answer, CallId, Outbox, Protocol, TICK};
-use crate::run::faults::active::{BrokenLinks, DirectedLink};
+use crate::run::faults::actions::DirectedLink;
+use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, Operation, View};
 use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient, interruption_fact};
 use crate::systems::calls::{Change, answered};
