@@ -88,33 +88,10 @@ const UNCHECKED: &[&str] =
 const CLIENT: &[&str] = &["quorate_client"];
 
 /// The files that import each other in a cycle, and why no type can simply move to end it.
-const KNOWN_CYCLES: &[(&[&str], &str)] = &[
-    (
-        &[
-            "referee/run/faults/actions",
-            "referee/run/faults/active",
-            "referee/run/faults/disk",
-            "referee/run/faults/kinds",
-            "referee/run/faults/membership",
-            "referee/run/faults/process",
-            "referee/run/faults/schedule",
-            "referee/run/faults/target",
-            "referee/run/history",
-            "referee/run/system",
-            "referee/run/workload/contest",
-            "referee/run/workload/context",
-            "referee/run/workload/generator",
-            "referee/run/workload/lin_kv",
-            "referee/run/workload/recorder",
-            "referee/run/workload/resources",
-        ],
-        "an action is one type that is both recorded and carried out: it acts on the run, and the run records it",
-    ),
-    (
-        &["server/net/handshake", "server/net/links"],
-        "the links dial and accept by the handshake, which reads and changes their shared state",
-    ),
-];
+const KNOWN_CYCLES: &[(&[&str], &str)] = &[(
+    &["server/net/handshake", "server/net/links"],
+    "the links dial and accept by the handshake, which reads and changes their shared state",
+)];
 
 /// Returns the crate's directory and the module that a file is. The program's crate is `src`
 /// itself.

@@ -1,14 +1,11 @@
-//! The list of all actions: what can be done to nodes and links until it is undone.
+//! The actions of faults as plain data, which schedules and histories record. The code that
+//! applies an action to a system is in [`execute`](super::execute).
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
-
-use super::execute::{Action, ActionResult};
-use super::schedule::Fault;
-use crate::run::workload::context::RunContext;
 
 /// The connection from the first node to the second.
 pub type DirectedLink = (NodeId, NodeId);
@@ -134,37 +131,10 @@ macro_rules! actions {
             $($name),*
         }
 
-        impl ActionName {
-            pub fn effect(self) -> NodeEffect {
-                match self {
-                    $(Self::$name => $name::EFFECT),*
-                }
-            }
-        }
-
         impl FaultAction {
             pub fn name(&self) -> ActionName {
                 match self {
                     $(Self::$name(_) => ActionName::$name),*
-                }
-            }
-
-            /// Returns the nodes that the action concerns; none if it concerns links.
-            pub fn nodes(&self) -> Vec<NodeId> {
-                match self {
-                    $(Self::$name(action) => action.nodes()),*
-                }
-            }
-
-            pub(super) async fn begin(&self, run: &RunContext) -> ActionResult {
-                match self {
-                    $(Self::$name(action) => action.begin(run).await),*
-                }
-            }
-
-            pub(super) async fn end(&self, run: &RunContext, fault: &Fault) -> ActionResult {
-                match self {
-                    $(Self::$name(action) => action.end(run, fault).await),*
                 }
             }
         }
@@ -194,7 +164,47 @@ actions!(
     Corrupt
 );
 
+impl ActionName {
+    /// Returns the effect on the nodes. The analysis uses it to decide which data may be lost.
+    pub fn effect(self) -> NodeEffect {
+        match self {
+            Self::Cut
+            | Self::Lose
+            | Self::Delay
+            | Self::DropAnswers
+            | Self::Skew
+            | Self::Transfer
+            | Self::HangDisk
+            | Self::SlowDisk => NodeEffect::Runs,
+            Self::Pause => NodeEffect::Pauses,
+            Self::Kill | Self::CutPower => NodeEffect::Ends,
+            // A node that cannot write may stop serving or exit, and is killed at the end of the
+            // fault.
+            Self::FillDisk => NodeEffect::Ends,
+            Self::Replace | Self::Corrupt => NodeEffect::Removes,
+        }
+    }
+}
+
 impl FaultAction {
+    /// Returns the nodes that the action concerns; none if it concerns links.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        match self {
+            Self::Cut(_) | Self::Lose(_) | Self::Delay(_) => Vec::new(),
+            Self::DropAnswers(DropAnswers { nodes, .. })
+            | Self::Kill(Kill { nodes })
+            | Self::CutPower(CutPower { nodes, .. })
+            | Self::Pause(Pause { nodes })
+            | Self::Replace(Replace { nodes })
+            | Self::FillDisk(FillDisk { nodes })
+            | Self::HangDisk(HangDisk { nodes })
+            | Self::SlowDisk(SlowDisk { nodes, .. })
+            | Self::Corrupt(Corrupt { nodes, .. }) => nodes.clone(),
+            Self::Skew(Skew { offsets_ms }) => offsets_ms.iter().map(|(node, _)| *node).collect(),
+            Self::Transfer(Transfer { to }) => vec![*to],
+        }
+    }
+
     /// Returns the links that the action concerns; none if it concerns nodes.
     pub fn links(&self) -> &[DirectedLink] {
         match self {

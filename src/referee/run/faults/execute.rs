@@ -8,23 +8,23 @@ use futures_util::stream::FuturesUnordered;
 use quorate_api::{DiskFault, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::actions::*;
+use super::actions::FaultAction;
 use super::schedule::Fault;
 use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED};
 use crate::run::system::{CorruptionOutcome, StartFailure};
 use crate::run::workload::context::RunContext;
 
 /// How long a call to the system under test may take, if there is no special reason to wait.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than any other fault that may keep killed nodes from serving.
-pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take to remove a member and to add another one.
-pub(super) const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to retry before the run is given up: a busy node may not accept new links at once.
 const RETRY_FOR: Duration = Duration::from_secs(5);
 
 /// Whether the action surely succeeded, and details for the history.
-pub(super) type ActionResult = Result<(FaultState, String), NemesisError>;
+type ActionResult = Result<(FaultState, String), NemesisError>;
 
 /// A fault that could not begin or end. That is a failure of the referee, not of the system.
 #[derive(Debug, thiserror::Error)]
@@ -40,70 +40,72 @@ impl NemesisError {
     }
 }
 
-/// Everything that there is to know about an action.
-pub(super) trait Action {
-    /// The effect on the nodes. The analysis uses it to decide which data may be lost.
-    const EFFECT: NodeEffect;
-
-    /// Returns the nodes that the action concerns; none if it concerns links.
-    fn nodes(&self) -> Vec<NodeId>;
-
-    /// Begins the action. Its fault is among the active ones already.
-    async fn begin(&self, run: &RunContext) -> ActionResult;
-
-    /// Undoes the action. Its fault is among the active ones until this returns.
-    async fn end(&self, run: &RunContext, fault: &Fault) -> ActionResult;
-}
-
-impl LinkAction for Cut {}
-
-impl LinkAction for Lose {}
-impl LinkAction for Delay {}
-
-/// Marks actions that only change links. `ActiveFaults::links` says how.
-pub(super) trait LinkAction {}
-
-impl<T: LinkAction> Action for T {
-    const EFFECT: NodeEffect = NodeEffect::Runs;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        Vec::new()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        set_links(run, "cutting").await
-    }
-
-    async fn end(&self, run: &RunContext, fault: &Fault) -> ActionResult {
-        run.active_faults().end(fault.id);
-        let result = set_links(run, "healing").await;
-        if result.is_err() {
-            // The links are still broken, and can be repaired at the end of the run.
-            run.active_faults().begin(fault);
+/// Begins the action of a fault. The fault must already be among the active faults.
+pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
+    match &fault.action {
+        // `ActiveFaults::links` defines how these actions change the links.
+        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => set_links(run, "cutting").await,
+        FaultAction::DropAnswers(_) => {
+            // The referee's clients drop the answers themselves. This begins a new count.
+            run.answers_dropped();
+            installed("")
         }
-        result
+        FaultAction::Kill(action) => kill(run, &action.nodes).await,
+        FaultAction::Pause(action) => on_all(&action.nodes, "pausing", TIMEOUT, |node| run.running.pause(node)).await,
+        FaultAction::Skew(_) => set_clocks(run, fault.action.nodes()).await,
+        FaultAction::Replace(action) => remove_members(run, &action.nodes).await,
+        FaultAction::Transfer(action) => match within(TIMEOUT, run.running.transfer(action.to)).await {
+            Ok(()) => installed(""),
+            Err(error) => uncertain(format!("{error:#}")),
+        },
+        FaultAction::CutPower(action) => cut_power(run, &action.nodes, action.before_sync).await,
+        FaultAction::FillDisk(action) => {
+            on_all(&action.nodes, "filling the disk of", TIMEOUT, |node| run.running.fill_disk(node)).await
+        }
+        FaultAction::Corrupt(action) => corrupt_disks(run, &action.nodes, action.seed).await,
+        FaultAction::HangDisk(action) => {
+            set_disks(run, &action.nodes, DiskFault { hang: true, ..DiskFault::default() }).await
+        }
+        FaultAction::SlowDisk(action) => {
+            set_disks(run, &action.nodes, DiskFault { sync_delay_ms: action.ms.into(), ..DiskFault::default() }).await
+        }
     }
 }
 
-impl Action for DropAnswers {
-    const EFFECT: NodeEffect = NodeEffect::Runs;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        // The referee's clients drop the answers themselves. This begins a new count.
-        run.answers_dropped();
-        installed("")
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        match run.answers_dropped() {
+/// Undoes the action of a fault. The caller removes the fault from the active faults afterwards.
+pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
+    match &fault.action {
+        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => heal_links(run, fault).await,
+        FaultAction::DropAnswers(_) => match run.answers_dropped() {
             0 => uncertain("no answer came that could have been dropped"),
             _ => installed(""),
+        },
+        FaultAction::Kill(action) => restart(run, &action.nodes).await,
+        FaultAction::Pause(action) => on_all(&action.nodes, "resuming", TIMEOUT, |node| run.running.resume(node)).await,
+        FaultAction::Skew(_) => {
+            run.active_faults().end(fault.id);
+            set_clocks(run, fault.action.nodes()).await
         }
+        FaultAction::Replace(action) => {
+            on_all(&action.nodes, "replacing", REPLACE_TIMEOUT, |node| run.running.replace(node)).await
+        }
+        FaultAction::Transfer(_) => installed(""),
+        FaultAction::CutPower(action) => restart(run, &action.nodes).await,
+        FaultAction::FillDisk(action) => empty_disks(run, &action.nodes).await,
+        FaultAction::Corrupt(action) => repair_disks(run, &action.nodes).await,
+        FaultAction::HangDisk(action) => set_disks(run, &action.nodes, DiskFault::default()).await,
+        FaultAction::SlowDisk(action) => set_disks(run, &action.nodes, DiskFault::default()).await,
     }
+}
+
+async fn heal_links(run: &RunContext, fault: &Fault) -> ActionResult {
+    run.active_faults().end(fault.id);
+    let result = set_links(run, "healing").await;
+    if result.is_err() {
+        // The links are still broken, and can be repaired at the end of the run.
+        run.active_faults().begin(fault);
+    }
+    result
 }
 
 /// Puts the links into the state that the active faults give them.
@@ -121,40 +123,8 @@ pub(super) async fn set_links(run: &RunContext, doing: &str) -> ActionResult {
     }
 }
 
-impl Action for Kill {
-    const EFFECT: NodeEffect = NodeEffect::Ends;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        kill(run, &self.nodes).await
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        restart(run, &self.nodes).await
-    }
-}
-
-impl Action for Pause {
-    const EFFECT: NodeEffect = NodeEffect::Pauses;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        on_all(&self.nodes, "pausing", TIMEOUT, |node| run.running.pause(node)).await
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        on_all(&self.nodes, "resuming", TIMEOUT, |node| run.running.resume(node)).await
-    }
-}
-
 /// Kills the nodes concurrently. Otherwise the last ones would have time to save what they lack.
-pub(super) async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
+async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     try_join_all(nodes.chunks(1).map(|one| on_all(one, "killing", TIMEOUT, |node| run.running.kill(node)))).await?;
     installed("")
 }
@@ -163,7 +133,7 @@ pub(super) async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 ///
 /// A node that exits instead stays down for the rest of the run, and the details say so. The others
 /// may then never serve, so they get only a few more seconds.
-pub(super) async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
+async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     let restart = async |node: NodeId| (node, within(RESTART_TIMEOUT, run.running.restart(node)).await);
     let mut restarts = nodes.iter().copied().map(restart).collect::<FuturesUnordered<_>>();
     let (mut failures, mut limit) = (Vec::new(), Duration::MAX);
@@ -176,23 +146,6 @@ pub(super) async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult 
         limit = TIMEOUT;
     }
     installed(failures.join("; "))
-}
-
-impl Action for Skew {
-    const EFFECT: NodeEffect = NodeEffect::Runs;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.offsets_ms.iter().map(|(node, _)| *node).collect()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        set_clocks(run, self.nodes()).await
-    }
-
-    async fn end(&self, run: &RunContext, fault: &Fault) -> ActionResult {
-        run.active_faults().end(fault.id);
-        set_clocks(run, self.nodes()).await
-    }
 }
 
 /// Puts the clocks of these nodes into the state that the active faults give them.
@@ -208,159 +161,63 @@ async fn set_clocks(run: &RunContext, nodes: Vec<NodeId>) -> ActionResult {
     installed("")
 }
 
-impl Action for Replace {
-    const EFFECT: NodeEffect = NodeEffect::Removes;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
+async fn remove_members(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
+    kill(run, nodes).await?;
+    match on_all(nodes, "removing", TIMEOUT, |node| run.running.remove(node)).await {
+        // The removal needs a majority. Without one, it is repeated when the new member comes.
+        Err(error) => installed(format!("not removed yet: {error}")),
+        removed => removed,
     }
+}
 
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        kill(run, &self.nodes).await?;
-        match on_all(&self.nodes, "removing", TIMEOUT, |node| run.running.remove(node)).await {
-            // The removal needs a majority. Without one, it is repeated when the new member comes.
-            Err(error) => installed(format!("not removed yet: {error}")),
-            removed => removed,
+async fn cut_power(run: &RunContext, nodes: &[NodeId], before_sync: bool) -> ActionResult {
+    let blocked = match before_sync {
+        true => within(RESTART_TIMEOUT, run.running.block_syncs(nodes)).await,
+        false => Ok(0),
+    };
+    let blocked = blocked.map_err(|error| NemesisError::new("blocking syncs", error))?;
+    kill(run, nodes).await?;
+    on_all(nodes, "cutting the power of", TIMEOUT, |node| run.running.cut_power(node)).await?;
+    match blocked {
+        0 => installed(""),
+        _ => installed(format!("{blocked} of {} servers were just about to sync", nodes.len())),
+    }
+}
+
+async fn empty_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
+    let empty = |node| run.running.empty_disk(node);
+    let last_messages = on_each(nodes, "emptying the disk of", TIMEOUT, empty).await?;
+    let (state, failures) = restart(run, nodes).await?;
+    Ok((state, if failures.is_empty() { last_messages.join("; ") } else { failures }))
+}
+
+async fn corrupt_disks(run: &RunContext, nodes: &[NodeId], seed: u64) -> ActionResult {
+    kill(run, nodes).await?;
+    let corrupt = |node| run.running.corrupt(node, seed);
+    let results = on_each(nodes, "corrupting", RESTART_TIMEOUT, corrupt).await?;
+    let details = nodes.iter().zip(results).map(|(node, result)| match result {
+        CorruptionOutcome::Refused(detail) => detail,
+        CorruptionOutcome::Runs(detail) => {
+            run.active_faults().set_running(*node);
+            detail
         }
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        on_all(&self.nodes, "replacing", REPLACE_TIMEOUT, |node| run.running.replace(node)).await
-    }
+    });
+    installed(details.collect::<Vec<_>>().join("; "))
 }
 
-impl Action for Transfer {
-    const EFFECT: NodeEffect = NodeEffect::Runs;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        vec![self.to]
+async fn repair_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
+    // A node that started may have ended later, when it read a changed part.
+    let has_ended = |node: &NodeId| !run.active_faults().is_up(*node) || !run.running.runs(*node);
+    let ended = nodes.iter().copied().filter(has_ended).collect::<Vec<_>>();
+    let mut failures = Vec::new();
+    for node in ended {
+        let Err(error) = within(REPLACE_TIMEOUT, run.running.repair(node)).await else { continue };
+        let StartFailure(last_message) =
+            error.downcast().map_err(|error| NemesisError::new(format!("repairing node {node}"), error))?;
+        run.active_faults().set_failed(node);
+        failures.push(format!("server {node} {NOT_REPAIRED}: {last_message}"));
     }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        match within(TIMEOUT, run.running.transfer(self.to)).await {
-            Ok(()) => installed(""),
-            Err(error) => uncertain(format!("{error:#}")),
-        }
-    }
-
-    async fn end(&self, _: &RunContext, _: &Fault) -> ActionResult {
-        installed("")
-    }
-}
-
-impl Action for CutPower {
-    const EFFECT: NodeEffect = NodeEffect::Ends;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        let blocked = match self.before_sync {
-            true => within(RESTART_TIMEOUT, run.running.block_syncs(&self.nodes)).await,
-            false => Ok(0),
-        };
-        let blocked = blocked.map_err(|error| NemesisError::new("blocking syncs", error))?;
-        kill(run, &self.nodes).await?;
-        on_all(&self.nodes, "cutting the power of", TIMEOUT, |node| run.running.cut_power(node)).await?;
-        match blocked {
-            0 => installed(""),
-            _ => installed(format!("{blocked} of {} servers were just about to sync", self.nodes.len())),
-        }
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        restart(run, &self.nodes).await
-    }
-}
-
-impl Action for FillDisk {
-    // A node that cannot write may stop serving or exit, and is killed at the end of the fault.
-    const EFFECT: NodeEffect = NodeEffect::Ends;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        on_all(&self.nodes, "filling the disk of", TIMEOUT, |node| run.running.fill_disk(node)).await
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        let empty = |node| run.running.empty_disk(node);
-        let last_messages = on_each(&self.nodes, "emptying the disk of", TIMEOUT, empty).await?;
-        let (state, failures) = restart(run, &self.nodes).await?;
-        Ok((state, if failures.is_empty() { last_messages.join("; ") } else { failures }))
-    }
-}
-
-impl Action for Corrupt {
-    const EFFECT: NodeEffect = NodeEffect::Removes;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        kill(run, &self.nodes).await?;
-        let corrupt = |node| run.running.corrupt(node, self.seed);
-        let results = on_each(&self.nodes, "corrupting", RESTART_TIMEOUT, corrupt).await?;
-        let details = self.nodes.iter().zip(results).map(|(node, result)| match result {
-            CorruptionOutcome::Refused(detail) => detail,
-            CorruptionOutcome::Runs(detail) => {
-                run.active_faults().set_running(*node);
-                detail
-            }
-        });
-        installed(details.collect::<Vec<_>>().join("; "))
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        // A node that started may have ended later, when it read a changed part.
-        let has_ended = |node: &NodeId| !run.active_faults().is_up(*node) || !run.running.runs(*node);
-        let ended = self.nodes.iter().copied().filter(has_ended).collect::<Vec<_>>();
-        let mut failures = Vec::new();
-        for node in ended {
-            let Err(error) = within(REPLACE_TIMEOUT, run.running.repair(node)).await else { continue };
-            let StartFailure(last_message) =
-                error.downcast().map_err(|error| NemesisError::new(format!("repairing node {node}"), error))?;
-            run.active_faults().set_failed(node);
-            failures.push(format!("server {node} {NOT_REPAIRED}: {last_message}"));
-        }
-        installed(failures.join("; "))
-    }
-}
-
-impl Action for HangDisk {
-    const EFFECT: NodeEffect = NodeEffect::Runs;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        set_disks(run, &self.nodes, DiskFault { hang: true, ..DiskFault::default() }).await
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        set_disks(run, &self.nodes, DiskFault::default()).await
-    }
-}
-
-impl Action for SlowDisk {
-    const EFFECT: NodeEffect = NodeEffect::Runs;
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.nodes.clone()
-    }
-
-    async fn begin(&self, run: &RunContext) -> ActionResult {
-        set_disks(run, &self.nodes, DiskFault { sync_delay_ms: self.ms.into(), ..DiskFault::default() }).await
-    }
-
-    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
-        set_disks(run, &self.nodes, DiskFault::default()).await
-    }
+    installed(failures.join("; "))
 }
 
 async fn set_disks(run: &RunContext, nodes: &[NodeId], fault: DiskFault) -> ActionResult {
@@ -369,16 +226,16 @@ async fn set_disks(run: &RunContext, nodes: &[NodeId], fault: DiskFault) -> Acti
     on_all(nodes, "setting the disk of", TIMEOUT, |node| run.running.set_disk(node, fault)).await
 }
 
-pub(super) fn installed(detail: impl Into<String>) -> ActionResult {
+fn installed(detail: impl Into<String>) -> ActionResult {
     Ok((FaultState::Installed, detail.into()))
 }
 
-pub(super) fn uncertain(detail: impl Into<String>) -> ActionResult {
+fn uncertain(detail: impl Into<String>) -> ActionResult {
     Ok((FaultState::Indeterminate, detail.into()))
 }
 
 /// Calls the system for one node after the other, and stops at the first error.
-pub(super) async fn on_each<T, F: Future<Output = anyhow::Result<T>>>(
+async fn on_each<T, F: Future<Output = anyhow::Result<T>>>(
     nodes: &[NodeId],
     doing: &str,
     limit: Duration,
@@ -393,7 +250,7 @@ pub(super) async fn on_each<T, F: Future<Output = anyhow::Result<T>>>(
 }
 
 /// Calls the system for one node after the other, where success needs no details.
-pub(super) async fn on_all<F: Future<Output = anyhow::Result<()>>>(
+async fn on_all<F: Future<Output = anyhow::Result<()>>>(
     nodes: &[NodeId],
     doing: &str,
     limit: Duration,
@@ -403,6 +260,6 @@ pub(super) async fn on_all<F: Future<Output = anyhow::Result<()>>>(
     installed("")
 }
 
-pub(super) async fn within<T>(limit: Duration, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+async fn within<T>(limit: Duration, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     timeout(limit, call).await.unwrap_or_else(|_| Err(anyhow::anyhow!("not done within {limit:?}")))
 }

@@ -1,14 +1,21 @@
 //! Faults: what the referee does to the nodes and links of a system under test.
 //!
-//! - [`kinds`]: the list of all kinds of fault, as `--faults` names them
-//! - [`partition`], [`links`], [`process`], [`clock`], [`disk`], [`membership`], [`mixed`]: the
-//!   families; each file has the kinds and the actions of one
-//! - [`actions`]: the list of all actions, and what every action must define
+//! A fault is a value. These files describe faults, and know nothing about a running system:
+//!
+//! - [`actions`]: the list of all actions, as schedules and histories record them
 //! - [`target`]: how a fault chooses the nodes and links that it hits
-//! - [`plan`]: which fault comes when; [`stress`] plans many short ones
-//! - [`nemesis`]: aims a plan at a system's leader and carries it out; [`probes`] checks the links
-//! - [`active`]: the faults that are in force now
+//! - [`spec`]: what defines a kind of fault
+//! - [`partition`], [`links`], [`process`], [`clock`], [`disk`], [`membership`], [`mixed`]: the
+//!   definitions of the kinds, with one family in each file
+//! - [`kinds`]: the list of all kinds of fault, as `--faults` names them
 //! - [`schedule`]: the faults of a run as a file, from which another run can repeat them
+//! - [`plan`]: which fault comes when; [`stress`] plans many short ones
+//! - [`active`]: the faults that are in force now
+//!
+//! These files inject faults into a running system:
+//!
+//! - [`execute`]: begins and ends one action
+//! - [`nemesis`]: aims a plan at a system's leader and carries it out; [`probes`] checks the links
 //!
 //! A new kind of fault is a `FaultSpec` in the file of its family and a line in [`kinds`].
 

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::actions::{ActionName, NodeEffect};
-use super::execute::{NemesisError, set_links};
+use super::execute::{self, NemesisError, set_links};
 use super::plan::FaultPlan;
 use super::probes::{self, ProbedCut};
 use super::schedule::{FORMAT, Fault, Schedule};
@@ -147,7 +147,7 @@ impl Injection<'_> {
         self.record(true, FaultState::Indeterminate, "under way");
         // Calls to a node that is just being stopped must not count as calls to a healthy node.
         run.active_faults().begin(fault);
-        let (state, detail) = fault.action.begin(run).await?;
+        let (state, detail) = execute::begin(run, fault).await?;
         self.record(true, state, &detail);
         let active = run.active_faults().clone();
         run.contest().began(fault, &active, run.now());
@@ -194,7 +194,7 @@ impl Injection<'_> {
 }
 
 async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, String), NemesisError> {
-    let result = fault.action.end(run, fault).await?;
+    let result = execute::end(run, fault).await?;
     run.active_faults().end(fault.id);
     // Nodes that were stopped have forgotten or missed the faults of their links.
     if fault.action.name().effect() >= NodeEffect::Pauses && run.running.cannot(ActionName::Cut).is_none() {
