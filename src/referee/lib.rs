@@ -68,9 +68,9 @@ pub use crate::promises::{JudgedPromise, Verdict, Violation};
 pub use crate::report::{Findings, JudgedRuns, analyse, judge, terminal_table, write_report};
 pub use crate::run::faults::actions::{ActionName, NodeEffect};
 pub use crate::run::faults::active::BrokenLinks;
-pub use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
-pub use crate::run::faults::plan::FaultPlan;
-pub use crate::run::faults::schedule::Schedule;
+pub use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds, ParseFaultsError};
+pub use crate::run::faults::plan::{FaultPlan, PlanError};
+pub use crate::run::faults::schedule::{Schedule, ScheduleError};
 pub use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 pub use crate::run::history::{
     Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState, Header, HistoryEvent, JoinResult,
@@ -87,7 +87,7 @@ pub use crate::run::workload::context::Settings;
 pub use crate::saved::{ReadError, read_runs};
 pub use crate::systems::leftovers::CleanError;
 pub use crate::systems::process::shell_word;
-pub use crate::systems::{TestEnvironment, decides, system_named, system_names};
+pub use crate::systems::{SystemChoiceError, SystemFileError, TestEnvironment, decides, system_named, system_names};
 
 pub mod export {
     pub use crate::formats::export::{all_registers, edn, edn_of_many, log, registers};

@@ -233,11 +233,12 @@ fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
         FaultChoice::Turns(kinds) => {
             let needed = FaultPlan::seconds_for(&kinds, fault_ms);
             let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
-            FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms)
+            FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms).map_err(|why| why.to_string())
         }
         FaultChoice::Stress => {
             let is_supported = |kind| check_faults(systems, &[kind], args.net).is_ok();
             FaultPlan::stress(args.seconds_per_system, nodes, seed, fault_ms, &is_supported)
+                .map_err(|why| why.to_string())
         }
     }
 }
@@ -312,7 +313,7 @@ async fn compare_and_judge(comparison: Comparison, progress: &Progress) -> Resul
 fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, String> {
     let mut entrants = Vec::<Entrant>::new();
     for name in names {
-        let system = system_named(name, place)?;
+        let system = system_named(name, place).map_err(|why| why.to_string())?;
         if entrants.iter().any(|other| other.system.name() == system.name()) {
             let advice = "a system of your own gets another name by NAME= before it";
             return Err(format!("{} is given twice; {advice}", system.name()));

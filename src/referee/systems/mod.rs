@@ -40,6 +40,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use self::environment::TestEnvironment;
+pub use self::external::SystemFileError;
 use quorate_api::Mode;
 
 use self::external::{ExternalSystem, built_in};
@@ -86,7 +87,7 @@ const FLAWED: [(&str, Mode, &str); 16] = [
 /// Returns the system for one item of `--systems`, not started yet: a built-in name,
 /// `maelstrom:COMMAND`, `maelstrom-broadcast:COMMAND` or `FILE.toml`. `NAME=` before the last three
 /// gives them a name. The error is one line.
-pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, String> {
+pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, SystemChoiceError> {
     let flawed = FLAWED.iter().filter(|_| crate::FLAWS);
     let flawed = flawed.map(|(name, mode, flaw)| (*name, *mode, ClientSetting::Default, Some(*flaw)));
     let mut ours = OURS.iter().map(|(name, mode, setting)| (*name, *mode, *setting, None)).chain(flawed);
@@ -104,14 +105,28 @@ pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn
     }
 }
 
-fn users_system(given: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, String> {
+/// The reason why [`system_named`] rejected an item of `--systems`.
+#[derive(Debug, thiserror::Error)]
+pub enum SystemChoiceError {
+    #[error("unknown system {given:?}; known are {known}. For your own, give maelstrom:COMMAND, \
+         maelstrom-broadcast:COMMAND or FILE.toml", known = all_names())]
+    Unknown { given: String },
+    #[error("{given:?} needs a name that begins with a letter, as in mine={system}")]
+    InvalidName { given: String, system: String },
+    #[error("{given:?} needs a command, as in {given}./my-node")]
+    MissingCommand { given: String },
+    #[error(transparent)]
+    File(#[from] SystemFileError),
+}
+
+fn users_system(given: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, SystemChoiceError> {
     let named = given.split_once('=').filter(|(name, _)| !name.contains(['/', ':']));
     let (name, system) = named.map_or((None, given), |(name, system)| (Some(name), system));
     // The name becomes a directory.
     let name_or = |of_file: Option<&OsStr>| {
         let is_plain = |name: &&str| name.starts_with(char::is_alphanumeric) && !name.contains(char::is_control);
         let name = name.or(of_file.and_then(OsStr::to_str)).filter(is_plain).map(str::to_owned);
-        name.ok_or_else(|| format!("{given:?} needs a name that begins with a letter, as in mine={system}"))
+        name.ok_or_else(|| SystemChoiceError::InvalidName { given: given.to_owned(), system: system.to_owned() })
     };
     let (workload, command) = match system.split_once(':') {
         Some(("maelstrom", command)) => (MaelstromWorkload::LinKv, command),
@@ -120,14 +135,11 @@ fn users_system(given: &str, environment: &TestEnvironment) -> Result<Box<dyn Sy
             let path = Path::new(system);
             return Ok(Box::new(ExternalSystem::read(&name_or(path.file_stem())?, path, environment)?));
         }
-        _ => {
-            let own = "For your own, give maelstrom:COMMAND, maelstrom-broadcast:COMMAND or FILE.toml";
-            return Err(format!("unknown system {given:?}; known are {}. {own}", all_names()));
-        }
+        _ => return Err(SystemChoiceError::Unknown { given: given.to_owned() }),
     };
     let words = || command.split_whitespace().map(Path::new);
     let program = words().rfind(|word| word.is_file()).or(words().next());
-    let program = program.ok_or_else(|| format!("{given:?} needs a command, as in {given}./my-node"))?;
+    let program = program.ok_or_else(|| SystemChoiceError::MissingCommand { given: given.to_owned() })?;
     let name = name_or(program.file_name())?;
     Ok(Box::new(Maelstrom { environment: environment.for_system(&name), name, workload, command: command.to_owned() }))
 }
@@ -170,7 +182,7 @@ mod tests {
             assert!(has_own || !about(name).is_empty(), "the page says nothing of {name}");
         }
         let unknown = system_named("raft", &TestEnvironment::new("quorate".into(), "runs".into())).err().unwrap();
-        assert!(unknown.starts_with(&format!("unknown system \"raft\"; known are {}.", all_names())));
+        assert!(unknown.to_string().starts_with(&format!("unknown system \"raft\"; known are {}.", all_names())));
         assert!(all_names().starts_with("cp, ap, cp-stale, ap-quorum, etcd,"));
     }
 

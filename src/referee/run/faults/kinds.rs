@@ -98,25 +98,33 @@ impl fmt::Display for FaultKind {
     }
 }
 
+/// An invalid value of `--faults`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseFaultsError {
+    #[error("{0:?} is no fault; there are {known}, and none", known = FaultKind::ALL.map(FaultKind::as_str).join(", "))]
+    UnknownKind(String),
+    #[error("{0} is given twice")]
+    Duplicate(FaultKind),
+    #[error("{STRESS} is a whole schedule, so give it alone")]
+    StressInList,
+}
+
 /// A list in `--faults`: names of kinds joined by commas, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultKinds(pub Vec<FaultKind>);
 
 impl FromStr for FaultKinds {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = ParseFaultsError;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text == "none" {
             return Ok(Self(Vec::new()));
         }
         let mut kinds = Vec::new();
         for word in text.split(',').map(str::trim) {
             let kind = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == word);
-            let kind = kind.ok_or_else(|| {
-                let known = FaultKind::ALL.map(FaultKind::as_str).join(", ");
-                format!("{word:?} is no fault; there are {known}, and none")
-            })?;
+            let kind = kind.ok_or_else(|| ParseFaultsError::UnknownKind(word.to_owned()))?;
             if kinds.contains(&kind) {
-                return Err(format!("{kind} is given twice"));
+                return Err(ParseFaultsError::Duplicate(kind));
             }
             kinds.push(kind);
         }
@@ -155,14 +163,12 @@ impl FaultChoice {
 }
 
 impl FromStr for FaultChoice {
-    type Err = String;
+    type Err = ParseFaultsError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             STRESS => Ok(Self::Stress),
-            _ if text.split(',').any(|word| word == STRESS) => {
-                Err(format!("{STRESS} is a whole schedule, so give it alone"))
-            }
+            _ if text.split(',').any(|word| word == STRESS) => Err(ParseFaultsError::StressInList),
             _ => text.parse().map(Self::Turns),
         }
     }
@@ -191,7 +197,7 @@ mod tests {
 
     #[test]
     fn an_unknown_kind_is_refused_with_a_list_of_the_known_ones() {
-        let error = "halves,flip".parse::<FaultKinds>().unwrap_err();
+        let error = "halves,flip".parse::<FaultKinds>().unwrap_err().to_string();
         assert!(error.starts_with("\"flip\" is no fault; there are halves, isolate-leader, ring, bridge, "), "{error}");
         assert!(error.contains(", chaos, core-only, ") && error.ends_with(", and none"), "{error}");
         assert!("halves,halves".parse::<FaultKinds>().is_err());

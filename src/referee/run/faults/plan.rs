@@ -25,9 +25,24 @@ pub struct FaultPlan {
     pub faults: Vec<Fault>,
 }
 
+/// A run that is too short or has too few nodes for its faults, with the required minimum.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    #[error("a run lasts at least {seconds_min} s")]
+    TooShort { seconds_min: u64 },
+    #[error("{faults} faults ({kinds}) take at least {seconds_min} s per system; {seconds} s do not suffice")]
+    TooShortForFaults { kinds: FaultKinds, faults: usize, seconds: u64, seconds_min: u64 },
+    #[error("--faults stress takes at least {seconds_min} s per system. Allow more time, or use --faults halves")]
+    TooShortForStress { seconds_min: u64 },
+    #[error("faults need at least {nodes_min} nodes ({kind}), or no majority is ever left")]
+    TooFewNodes { kind: FaultKind, nodes_min: usize },
+    #[error("faults need at least {nodes_min} nodes. Raise --nodes, or use --faults none")]
+    TooFewNodesForStress { nodes_min: usize },
+}
+
 impl FaultPlan {
     /// Distributes the faults over a run. The same arguments give the same plan.
-    pub fn new(kinds: &FaultKinds, seconds: u64, nodes: usize, seed: u64) -> Result<Self, String> {
+    pub fn new(kinds: &FaultKinds, seconds: u64, nodes: usize, seed: u64) -> Result<Self, PlanError> {
         Self::with_long_faults(kinds, seconds, nodes, seed, 0)
     }
 
@@ -44,25 +59,22 @@ impl FaultPlan {
         nodes: usize,
         seed: u64,
         fault_ms: u64,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, PlanError> {
         if seconds < SECONDS_MIN {
-            return Err(format!("a run lasts at least {SECONDS_MIN} s"));
+            return Err(PlanError::TooShort { seconds_min: SECONDS_MIN });
         }
         let plan = |faults| Self { seed, nodes, length_ms: seconds * 1_000, faults };
         if kinds.0.is_empty() {
             return Ok(plan(Vec::new()));
         }
         if let Some(kind) = kinds.0.iter().find(|kind| nodes < kind.spec().least_nodes) {
-            let least = kind.spec().least_nodes;
-            return Err(format!("faults need at least {least} nodes ({kind}), or no majority is ever left"));
+            return Err(PlanError::TooFewNodes { kind: *kind, nodes_min: kind.spec().least_nodes });
         }
         let least = least_count(kinds);
         let least_ms = kinds.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default();
         if Timing::of(seconds, least).fault_ms < least_ms {
-            let enough = Self::seconds_for(kinds, least_ms);
-            return Err(format!(
-                "{least} faults ({kinds}) take at least {enough} s per system; {seconds} s do not suffice"
-            ));
+            let seconds_min = Self::seconds_for(kinds, least_ms);
+            return Err(PlanError::TooShortForFaults { kinds: kinds.clone(), faults: least, seconds, seconds_min });
         }
         let fits = |n: &usize| *n == least || Timing::of(seconds, *n).fault_ms >= fault_ms.max(least_ms * SPARE_TIME);
         let count = (least..).take_while(fits).last().unwrap_or(least);
@@ -148,7 +160,7 @@ mod tests {
     use super::super::partition::FLAP_MS;
     use super::*;
 
-    fn plan(kinds: &str, seconds: u64, nodes: usize, seed: u64) -> Result<FaultPlan, String> {
+    fn plan(kinds: &str, seconds: u64, nodes: usize, seed: u64) -> Result<FaultPlan, PlanError> {
         FaultPlan::new(&kinds.parse().unwrap(), seconds, nodes, seed)
     }
 
@@ -219,11 +231,11 @@ mod tests {
 
     #[test]
     fn an_error_says_how_much_time_or_how_many_nodes_are_needed() {
-        let error = plan("halves,kill,pause,isolate-leader", 12, 5, 1).unwrap_err();
+        let error = plan("halves,kill,pause,isolate-leader", 12, 5, 1).unwrap_err().to_string();
         assert!(error.contains("take at least 24 s per system; 12 s do not suffice"), "{error}");
-        assert!(plan("halves", 7, 5, 1).unwrap_err().contains("at least 8 s"));
-        assert!(plan("halves", 20, 2, 1).unwrap_err().contains("at least 3 nodes"));
-        assert!(plan("kill,ring", 40, 3, 1).unwrap_err().contains("at least 4 nodes (ring)"));
+        assert!(plan("halves", 7, 5, 1).unwrap_err().to_string().contains("at least 8 s"));
+        assert!(plan("halves", 20, 2, 1).unwrap_err().to_string().contains("at least 3 nodes"));
+        assert!(plan("kill,ring", 40, 3, 1).unwrap_err().to_string().contains("at least 4 nodes (ring)"));
         assert!(plan("none", 20, 1, 1).unwrap().faults.is_empty());
     }
 }

@@ -63,30 +63,49 @@ pub const LENGTH_MS_MAX: u64 = 600_000;
 const PERCENT_MAX: u8 = 100;
 const DELAY_MS_MAX: u32 = 10_000;
 
+/// The reason why a `schedule.json` was rejected. The message is meant to follow the file's name.
+#[derive(Debug, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("it is not JSON: {0}")]
+    NotJson(serde_json::Error),
+    #[error("it is no schedule: it has no format")]
+    MissingFormat,
+    #[error("its format is {0}; this version reads {FORMAT}")]
+    UnsupportedFormat(u64),
+    #[error("it is no schedule: {0}")]
+    Malformed(serde_json::Error),
+    #[error("its nodes are not 1, 2, …")]
+    InvalidNodes,
+    #[error("its length_ms is not in 1..={LENGTH_MS_MAX}")]
+    InvalidLength,
+    #[error("its fault {id}: {why}")]
+    InvalidFault { id: u64, why: String },
+}
+
 impl Schedule {
     /// Reads the content of a `schedule.json`. The error says in one line what is wrong.
-    pub fn read(text: &str) -> Result<Self, String> {
-        let value: serde_json::Value = serde_json::from_str(text).map_err(|e| format!("it is not JSON: {e}"))?;
+    pub fn read(text: &str) -> Result<Self, ScheduleError> {
+        let value: serde_json::Value = serde_json::from_str(text).map_err(ScheduleError::NotJson)?;
         match value["format"].as_u64() {
             Some(format) if format == u64::from(FORMAT) => {}
-            Some(format) => return Err(format!("its format is {format}; this version reads {FORMAT}")),
-            None => return Err("it is no schedule: it has no format".to_owned()),
+            Some(format) => return Err(ScheduleError::UnsupportedFormat(format)),
+            None => return Err(ScheduleError::MissingFormat),
         }
-        let schedule: Self = serde_json::from_value(value).map_err(|e| format!("it is no schedule: {e}"))?;
+        let schedule: Self = serde_json::from_value(value).map_err(ScheduleError::Malformed)?;
         schedule.check()?;
         Ok(schedule)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), ScheduleError> {
         if !self.nodes.iter().copied().eq(1..=self.nodes.len() as NodeId) || self.nodes.is_empty() {
-            return Err("its nodes are not 1, 2, …".to_owned());
+            return Err(ScheduleError::InvalidNodes);
         }
         if self.length_ms == 0 || self.length_ms > LENGTH_MS_MAX {
-            return Err(format!("its length_ms is not in 1..={LENGTH_MS_MAX}"));
+            return Err(ScheduleError::InvalidLength);
         }
         let mut ids = BTreeSet::new();
         for fault in &self.faults {
-            let wrong = |what: &str| Err(format!("its fault {}: {what}", fault.id));
+            let wrong = |what: &str| Err(ScheduleError::InvalidFault { id: fault.id, why: what.to_owned() });
             if !ids.insert(fault.id) {
                 return wrong("the id is there twice");
             }
@@ -202,7 +221,7 @@ mod tests {
             (&good.replace("\"nodes\":[1,2,3,4,5],\"length", "\"nodes\":[1,3],\"length"), "not 1, 2, …"),
         ];
         for (text, expected) in cases {
-            let error = Schedule::read(text).unwrap_err();
+            let error = Schedule::read(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{expected}: {error}");
         }
     }

@@ -16,10 +16,11 @@ use rand::{RngExt, SeedableRng};
 
 use super::actions::{Delay, FaultAction};
 use super::kinds::FaultKind;
-use super::plan::FaultPlan;
+use super::plan::{FaultPlan, PlanError};
 use super::schedule::Fault;
 use super::target::Candidates;
 
+const NODES_MIN: usize = 3;
 const DEFAULT_SECONDS: u64 = 90;
 /// The time in which the cluster can elect a leader between two series of faults.
 const CALM_MS: u64 = 2_000;
@@ -46,24 +47,22 @@ impl FaultPlan {
     ///
     /// # Errors
     ///
-    /// Returns advice if there are too few nodes, or too few seconds for one round of faults.
+    /// Returns an error if there are too few nodes, or too few seconds for one round of faults.
     pub fn stress(
         seconds: Option<u64>,
         nodes: usize,
         seed: u64,
         long_ms: u64,
         is_supported: &dyn Fn(FaultKind) -> bool,
-    ) -> Result<Self, String> {
-        if nodes < 3 {
-            return Err("faults need at least 3 nodes. Raise --nodes, or use --faults none".to_owned());
+    ) -> Result<Self, PlanError> {
+        if nodes < NODES_MIN {
+            return Err(PlanError::TooFewNodesForStress { nodes_min: NODES_MIN });
         }
         let long_ms = long_ms.max(LONG_PARTITION_MS_MIN);
         let least_seconds = (2 * CALM_MS + long_ms + ROUND_MS_MAX + REST_MS).div_ceil(1_000);
         let seconds = seconds.unwrap_or(DEFAULT_SECONDS.max(least_seconds));
         if seconds < least_seconds {
-            return Err(format!(
-                "--faults stress takes at least {least_seconds} s per system. Allow more time, or use --faults halves"
-            ));
+            return Err(PlanError::TooShortForStress { seconds_min: least_seconds });
         }
 
         let length_ms = seconds * 1_000;
@@ -184,7 +183,7 @@ mod tests {
     #[test]
     fn the_error_for_a_short_run_names_a_length_that_works() {
         let plan = |seconds| FaultPlan::stress(Some(seconds), 5, 1, 12_000, &|_| true);
-        assert!(plan(20).unwrap_err().contains("at least 38 s"));
+        assert!(plan(20).unwrap_err().to_string().contains("at least 38 s"));
         assert!(plan(38).is_ok());
     }
 }

@@ -64,11 +64,21 @@ pub struct ExternalSystem {
     environment: TestEnvironment,
 }
 
+/// The reason why the file that describes a system cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SystemFileError {
+    #[error("cannot read {path}: {why}")]
+    Unreadable { path: PathBuf, why: std::io::Error },
+    #[error("{path}: {why}")]
+    Invalid { path: PathBuf, why: String },
+}
+
 impl ExternalSystem {
     /// Reads a user's file. The error names the file and its line.
-    pub fn read(name: &str, path: &Path, environment: &TestEnvironment) -> Result<Self, String> {
-        let text = fs::read_to_string(path).map_err(|why| format!("cannot read {}: {why}", path.display()))?;
-        let file = SystemFile::parse(&text).map_err(|why| format!("{}: {why}", path.display()))?;
+    pub fn read(name: &str, path: &Path, environment: &TestEnvironment) -> Result<Self, SystemFileError> {
+        let text =
+            fs::read_to_string(path).map_err(|why| SystemFileError::Unreadable { path: path.to_owned(), why })?;
+        let file = SystemFile::parse(&text).map_err(|why| SystemFileError::Invalid { path: path.to_owned(), why })?;
         let (home, environment) = (Path::new(".").join(path).with_file_name(""), environment.for_system(name));
         Ok(Self { name: name.to_owned(), file, home, is_built_in: false, environment })
     }
