@@ -83,8 +83,13 @@ impl DnsName {
     }
 }
 
+/// The error for a text that is not a [`DnsName`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected up to 100 letters, digits, hyphens and dots, such as consul or eu.example")]
+pub struct InvalidDnsName;
+
 impl FromStr for DnsName {
-    type Err = &'static str;
+    type Err = InvalidDnsName;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.strip_suffix('.').unwrap_or(text);
@@ -92,7 +97,7 @@ impl FromStr for DnsName {
             (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
         };
         if text.len() > Self::LEN_MAX || !text.split('.').all(is_label) {
-            return Err("expected up to 100 letters, digits, hyphens and dots, such as consul or eu.example");
+            return Err(InvalidDnsName);
         }
         Ok(Self(text.to_ascii_lowercase()))
     }

@@ -38,6 +38,8 @@ mod metrics;
 mod registrations;
 
 pub use crate::agent::{Agent, BindError};
-pub use crate::catalog::Host;
-pub use crate::config::{Config, DnsName};
-pub use crate::health::{HealthProbe, HealthStatus, HealthTracker, HttpProbe, ProbeResult, Redirects, Thresholds};
+pub use crate::catalog::{Host, InvalidHost};
+pub use crate::config::{Config, DnsName, InvalidDnsName};
+pub use crate::health::{
+    HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult, Redirects, Thresholds,
+};

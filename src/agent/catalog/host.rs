@@ -36,21 +36,31 @@ impl Host {
     }
 }
 
+/// The reason why a text is not a [`Host`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidHost {
+    /// The address is `0.0.0.0` or `::`.
+    #[error("expected an address that other machines can connect to")]
+    Unspecified,
+    #[error("expected an IP address or a host name, without a scheme or a port")]
+    Malformed,
+}
+
 impl FromStr for Host {
-    type Err = &'static str;
+    type Err = InvalidHost;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let host = text.parse().map(Self::Ip).ok().or_else(|| Some(Self::with_port(&format!("{text}:1"))?.0));
         match host {
-            Some(Self::Ip(ip)) if ip.is_unspecified() => Err("expected an address that other machines can connect to"),
+            Some(Self::Ip(ip)) if ip.is_unspecified() => Err(InvalidHost::Unspecified),
             Some(host) => Ok(host),
-            None => Err("expected an IP address or a host name, without a scheme or a port"),
+            None => Err(InvalidHost::Malformed),
         }
     }
 }
 
 impl TryFrom<String> for Host {
-    type Error = &'static str;
+    type Error = InvalidHost;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()

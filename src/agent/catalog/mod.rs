@@ -18,7 +18,7 @@ use tokio::sync::{broadcast, watch};
 
 pub(crate) use self::details::{CheckSummary, InstanceDetails, TaggedAddress, Weights};
 pub(crate) use self::follow::{Followed, follow, read_groups};
-pub use self::host::Host;
+pub use self::host::{Host, InvalidHost};
 pub(crate) use self::instance::Instance;
 pub(crate) use self::state::{CatalogState, Uncertain};
 

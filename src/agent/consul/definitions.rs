@@ -181,7 +181,7 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     match (ttl, http.or(tcp), interval) {
         (Some(ttl), None, None) => Ok(CheckKind::Ttl(ttl)),
         (None, Some(probe), Some(interval)) => {
-            probe.validate().map_err(invalid_check)?;
+            probe.validate().map_err(|why| invalid_check(why.to_string()))?;
             Ok(CheckKind::Probe { probe, interval: interval.max(INTERVAL_MIN), timeout, thresholds })
         }
         _ => Err(invalid_check("send either a TTL, or an Interval together with HTTP or TCP".to_owned())),

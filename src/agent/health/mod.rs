@@ -6,5 +6,5 @@
 mod probe;
 mod status;
 
-pub use self::probe::{HealthProbe, HttpProbe, ProbeResult, Redirects};
+pub use self::probe::{HealthProbe, HttpProbe, InvalidProbe, ProbeResult, Redirects};
 pub use self::status::{HealthStatus, HealthTracker, Thresholds};

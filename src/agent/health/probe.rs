@@ -67,12 +67,34 @@ pub struct ProbeResult {
     pub output: String,
 }
 
+/// The reason why a probe could never be sent.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidProbe {
+    /// The address of a TCP probe is invalid.
+    #[error("{0:?} is not HOST:PORT")]
+    Address(String),
+    /// The target of an HTTP probe is not an HTTP or HTTPS URL.
+    #[error("expected http://HOST:PORT/PATH or https://HOST:PORT/PATH")]
+    NotHttp,
+    /// The host, the user or the password in the URL is invalid.
+    #[error("{0}")]
+    Url(String),
+    /// The method, the path or a header is invalid.
+    #[error("{0}")]
+    Request(String),
+    /// This machine cannot set up TLS, for example because it has no CA certificates.
+    #[error("{0}")]
+    Tls(String),
+}
+
 impl HealthProbe {
     /// Returns an error that says what to correct if the probe could never be sent.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), InvalidProbe> {
         match self {
             Self::Http(probe) => probe.prepare(&probe.parse_url()?).map(drop),
-            Self::Tcp(address) => split_address(address).map(drop).ok_or(format!("{address:?} is not HOST:PORT")),
+            Self::Tcp(address) => {
+                split_address(address).map(drop).ok_or_else(|| InvalidProbe::Address(address.clone()))
+            }
         }
     }
 
@@ -108,9 +130,9 @@ impl HealthProbe {
 }
 
 impl HttpProbe {
-    fn parse_url(&self) -> Result<Url, String> {
+    fn parse_url(&self) -> Result<Url, InvalidProbe> {
         let url = Url::parse(&self.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
-        url.ok_or_else(|| "expected http://HOST:PORT/PATH or https://HOST:PORT/PATH".to_owned())
+        url.ok_or(InvalidProbe::NotHttp)
     }
 
     fn judge(&self, code: StatusCode) -> HealthStatus {
@@ -125,9 +147,9 @@ impl HttpProbe {
     /// Returns the status of the last response.
     async fn fetch(&self, timeout: Duration) -> Result<StatusCode, String> {
         let mut probe = self.clone();
-        let mut url = self.parse_url()?;
+        let mut url = self.parse_url().map_err(|why| why.to_string())?;
         for _ in 0..=REDIRECTS_MAX {
-            let (caller, request) = probe.prepare(&url)?;
+            let (caller, request) = probe.prepare(&url).map_err(|why| why.to_string())?;
             let head = caller.head_of(request, timeout).await.map_err(|why| why.to_string())?;
             let follows = head.status.is_redirection() && self.redirects == Redirects::Follow;
             let location = head.headers.get(LOCATION).and_then(|location| url.join(location.to_str().ok()?).ok());
@@ -146,21 +168,22 @@ impl HttpProbe {
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
-    fn prepare(&self, url: &Url) -> Result<(Caller, Request<Full<Bytes>>), String> {
+    fn prepare(&self, url: &Url) -> Result<(Caller, Request<Full<Bytes>>), InvalidProbe> {
         let access = match url.scheme() {
-            "https" if self.verifies_certificate => SYSTEM_ROOTS.clone()?,
-            "https" => Access::default().any_server(None).map_err(|why| why.to_string())?,
+            "https" if self.verifies_certificate => SYSTEM_ROOTS.clone().map_err(InvalidProbe::Tls)?,
+            "https" => Access::default().any_server(None).map_err(|why| InvalidProbe::Tls(why.to_string()))?,
             _ => Access::default(),
         };
-        let caller =
-            Caller::with_access(&url.origin().ascii_serialization(), &access).map_err(|why| why.to_string())?;
+        let caller = Caller::with_access(&url.origin().ascii_serialization(), &access)
+            .map_err(|why| InvalidProbe::Url(why.to_string()))?;
 
         let path = &url[Position::BeforePath..Position::AfterQuery];
         let mut builder = Request::builder().method(self.method.as_str()).uri(path);
         for (name, value) in &self.headers {
             builder = builder.header(name, value);
         }
-        let mut request = builder.body(Full::from(self.body.clone())).map_err(|why| why.to_string())?;
+        let mut request =
+            builder.body(Full::from(self.body.clone())).map_err(|why| InvalidProbe::Request(why.to_string()))?;
 
         let headers = request.headers_mut();
         for (name, value) in [(USER_AGENT, "Quorate Health Check"), (ACCEPT, "*/*"), (CONNECTION, "close")] {
@@ -168,9 +191,9 @@ impl HttpProbe {
         }
         if !url.username().is_empty() || url.password().is_some() {
             let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-            let login = unquote(&login).map_err(|why| why.to_string())?;
+            let login = unquote(&login).map_err(|why| InvalidProbe::Url(why.to_string()))?;
             let value = HeaderValue::try_from(format!("Basic {}", BASE64.encode(login.as_bytes())));
-            headers.entry(AUTHORIZATION).or_insert(value.map_err(|why| why.to_string())?);
+            headers.entry(AUTHORIZATION).or_insert(value.map_err(|why| InvalidProbe::Url(why.to_string()))?);
         }
         Ok((caller, request))
     }
