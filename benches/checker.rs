@@ -6,11 +6,11 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate_referee::internals::checker::{
-    self, Budget, Call, KvOp, KvRet, KvSpec, NameCall, NameOp, NameRet, RegisterOp, RegisterRet, RegisterSpec,
-    TokenValue, Value, names,
+use quorate_check::models::{
+    KvOp, KvRet, KvSpec, NameCall, NameOp, NameRet, RegisterOp, RegisterRet, RegisterSpec, TokenValue, Value,
+    check_names,
 };
-use quorate_referee::{CheckResult, export};
+use quorate_check::{Budget, Call, CheckResult, check, export};
 use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, ToyKv, ToyName, ToyRegister};
 use test_support::porcupine;
 
@@ -88,13 +88,13 @@ fn kv(seeds: u64) -> Vec<Vec<Call<KvOp, KvRet>>> {
 }
 
 fn judge(calls: &[Call<RegisterOp, RegisterRet>]) -> CheckResult {
-    let verdict = checker::check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), calls, &Budget::unlimited());
+    let verdict = check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), calls, &Budget::unlimited());
     assert!(!matches!(verdict, CheckResult::Unknown(_)));
     verdict
 }
 
 fn judge_names(calls: &[NameCall]) -> CheckResult {
-    let verdict = names::check(calls, &Budget::unlimited());
+    let verdict = check_names(calls, &Budget::unlimited());
     assert!(!matches!(verdict, CheckResult::Unknown(_)));
     verdict
 }
@@ -124,7 +124,7 @@ fn benches(criterion: &mut Criterion) {
         b.iter(|| {
             for calls in &calls {
                 let spec = KvSpec::of(&calls.iter().collect::<Vec<_>>());
-                drop(black_box(checker::check(&spec, calls, &Budget::unlimited())));
+                drop(black_box(check(&spec, calls, &Budget::unlimited())));
             }
         });
     });

@@ -6,10 +6,12 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_check::jepsen::{CheckedHistory, FormatError, HistoryModel, InitialValue};
+use quorate_check::{Budget, CheckResult, Counterexample, OUT_OF_BUDGET};
+
 use super::analysis::linearizable;
 use super::analysis::ops::{self, ClientOp};
-use super::checker::{Budget, CheckResult, Counterexample, OUT_OF_BUDGET};
-use super::formats::{self, CheckedHistory, FormatError, History, HistoryModel, InitialValue, own};
+use super::formats::{self, History, own};
 use crate::run::finished::ServerNaming;
 use crate::run::history::Process;
 

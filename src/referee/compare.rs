@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_check::export;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::formats::{export, own};
+use super::formats::own;
 use crate::run::faults::plan::FaultPlan;
 use crate::run::faults::schedule::Schedule;
 use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};

@@ -45,7 +45,6 @@
 
 mod analysis;
 mod check;
-mod checker;
 mod compare;
 mod formats;
 mod machine;
@@ -56,13 +55,15 @@ mod saved;
 mod systems;
 mod web;
 
+pub use quorate_check::jepsen::{CheckedHistory, HistoryModel, InitialValue, JepsenHistory};
+pub use quorate_check::{CheckResult, export};
+
 pub use crate::analysis::words::plural;
 pub use crate::check::{
     CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results, read_expected,
 };
-pub use crate::checker::CheckResult;
 pub use crate::compare::{CompareError, Comparison, Entrant, compare};
-pub use crate::formats::{CheckedHistory, History, HistoryModel, InitialValue, JepsenHistory, read_history};
+pub use crate::formats::{History, read_history};
 pub use crate::machine::{is_in_memory, machine_facts};
 pub use crate::promises::{JudgedPromise, Verdict, Violation};
 pub use crate::report::{Findings, JudgedRuns, analyse, judge, terminal_table, write_report};
@@ -89,10 +90,6 @@ pub use crate::systems::leftovers::CleanError;
 pub use crate::systems::process::shell_word;
 pub use crate::systems::{SystemChoiceError, SystemFileError, TestEnvironment, decides, system_named, system_names};
 
-pub mod export {
-    pub use crate::formats::export::{all_registers, edn, edn_of_many, log, registers};
-}
-
 /// For this project's tests and benchmarks. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
@@ -111,23 +108,7 @@ pub mod internals {
         pub use crate::analysis::interrupted::InterruptionOutcome;
     }
 
-    pub mod checker {
-        pub use crate::checker::groups::{GroupOp, GroupRet, GroupSpec};
-        pub use crate::checker::kv::{KvOp, KvRet, KvSpec, Text};
-        pub use crate::checker::names::{NameCall, NameOp, NameRet, NameSpec};
-        pub use crate::checker::registers::{
-            MultiRegisterSpec, MutexOp, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, Txn, TxnPart, Value,
-        };
-        pub use crate::checker::token::TokenValue;
-        pub use crate::checker::{Budget, Call, Counterexample, Engines, Spec, check, check_with};
-
-        pub mod names {
-            pub use crate::checker::names::check;
-        }
-    }
-
     pub mod formats {
-        pub use crate::formats::edn::EdnReader;
         pub use crate::formats::own::calls;
     }
 

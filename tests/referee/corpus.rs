@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_referee::internals::checker::{
-    Call, GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameSpec, RegisterRet, RegisterSpec, Spec, Value,
+use quorate_check::models::{
+    GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameSpec, RegisterRet, RegisterSpec, Value,
 };
+use quorate_check::{Call, Spec};
 use quorate_referee::{
     CheckOptions, HistoryModel, ResultCount, ResultKind, check_file, compare_results, read_expected,
 };

@@ -2,8 +2,9 @@
 
 use std::fmt::Write;
 
-use quorate_referee::internals::checker::{
-    Call, GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, TokenValue, Txn, TxnPart,
+use quorate_check::Call;
+use quorate_check::models::{
+    GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, TokenValue, Txn, TxnPart,
 };
 use quorate_referee::{
     EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process, RegisterResult,

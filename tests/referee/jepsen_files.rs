@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_referee::internals::checker::Budget;
-use quorate_referee::{CheckOptions, CheckResult, CheckedHistory, HistoryModel, ResultKind, check_file, read_history};
+use quorate_check::Budget;
+use quorate_referee::{CheckOptions, CheckResult, HistoryModel, ResultKind, check_file, read_history};
 use test_support::generated_histories::SeededRng;
 use test_support::temporary;
+
+use crate::edn_shorthand::calls;
 
 const GOOD: ResultKind = ResultKind::Linearizable;
 const BAD: ResultKind = ResultKind::NotLinearizable;
@@ -24,33 +26,12 @@ fn form(name: &str) -> String {
     corpus(&format!("forms/{name}"))
 }
 
-fn checked(text: &str, initial: Option<&str>) -> CheckedHistory {
-    let initial = initial.map(|initial| initial.parse().unwrap());
-    read_history(text, None).expect(text).check(initial.as_ref(), &Budget::unlimited())
+fn result_of(text: &str) -> CheckResult {
+    read_history(text, None).expect(text).check(None, &Budget::unlimited()).result
 }
 
 fn verdict(text: &str) -> ResultKind {
-    ResultKind::of(&checked(text, None).result)
-}
-
-/// Writes calls that follow each other, such as `write 1; read nil => 1; write 2 => fail`.
-fn calls(short: &str) -> String {
-    let lines = short.split("; ").map(|call| {
-        let (asked, answer) = call.split_once(" => ").map_or((call, None), |(asked, answer)| (asked, Some(answer)));
-        let (f, value) = asked.split_once(' ').unwrap();
-        let (kind, answer) = match answer {
-            Some(kind @ ("fail" | "info")) => (kind, value),
-            answer => ("ok", answer.unwrap_or(value)),
-        };
-        format!("{{:process 0 :type :invoke :f :{f} :value {value}}}\n{{:process 0 :type :{kind} :f :{f} :value {answer}}}\n")
-    });
-    lines.collect()
-}
-
-fn all_get_their_verdicts(cases: &[(&str, ResultKind)]) {
-    for (short, expected) in cases {
-        assert_eq!(verdict(&calls(short)), *expected, "{short}: {:?}", checked(&calls(short), None));
-    }
+    ResultKind::of(&result_of(text))
 }
 
 /// Runs `quorate check` on a file with these bytes. Returns the exit code and standard error.
@@ -84,37 +65,7 @@ fn every_form_is_read_up_to_its_last_event() {
 }
 
 #[test]
-fn every_process_but_the_nemesis_is_a_client() {
-    for process in ["\"c1\"", ":c1", "-1", "[1 2]", "99999999999999999999"] {
-        let text = calls("write 1; read nil => 2").replace(":process 0", &format!(":process {process}"));
-        let result = checked(&text, None).result;
-        assert!(result.violation().expect(process).reason.contains(&format!("process {process} :ok :read 2")));
-    }
-}
-
-#[test]
-fn values_are_equal_as_they_are_in_clojure() {
-    all_get_their_verdicts(&[
-        ("write #{1 2}; read nil => #{2 1}", GOOD),
-        ("write {:a 1 :b 2}; read nil => {:b 2, :a 1}", GOOD),
-        ("write [1 2]; cas [[1 2] [3 4]]; read nil => (3 4)", GOOD),
-        ("write [1 2]; write [1 4]; read nil => [1 2]", BAD),
-        ("write :a; read nil => \":a\"", BAD),
-        ("write 1; read nil => \"1\"", BAD),
-        ("write 1; read nil => nil", BAD),
-    ]);
-}
-
-#[test]
-fn independent_keys_are_checked_separately() {
-    all_get_their_verdicts(&[
-        ("write [1 5]; read [2 nil]; cas [1 [5 6]]; read [1 nil] => [1 6]", GOOD),
-        ("write [1 5]; write [2 6]; read [1 nil] => [1 6]", BAD),
-        ("cas [1 [nil 5]]; cas [2 [nil 5]]", GOOD),
-        ("acquire [1 nil]; acquire [2 nil]; release [1 nil]", GOOD),
-        ("acquire [1 nil]; acquire [2 nil]; acquire [1 nil]", BAD),
-        ("txn [1 [[:w :x 5]]]; txn [2 [[:w :x 6]]]; read [1 [[:r :x nil]]] => [1 [[:r :x 5]]]", GOOD),
-    ]);
+fn one_key_can_be_checked_alone() {
     let text = calls("write [\"a\" 5]; write [\"b\" 6]; read [\"a\" nil] => [\"a\" 6]");
     let why = "file: key \"a\": line 6: process 0 :ok :read [\"a\" 6], but the state can only have been";
     let (code, printed) = command(&text, &["--explain", "--key", "a"]);
@@ -123,69 +74,12 @@ fn independent_keys_are_checked_separately() {
 }
 
 #[test]
-fn where_values_may_name_keys_a_verdict_needs_both_readings() {
-    all_get_their_verdicts(&[
-        ("write [1 1]; write [2 2]; read nil => [1 1]", UNKNOWN),
-        ("write [1 1]; write [2 2]; read nil => info; read nil => [1 1]", UNKNOWN),
-        ("write [1 1]; write [2 2]; read nil => [2 2]", GOOD),
-        ("write [1 1]; write [2 2]; read nil => [1 2]", BAD),
-        ("write [1 1]; cas [[1 1] [2 2]]; read nil => [1 1]", BAD),
-        ("acquire :a; acquire :b", UNKNOWN),
-        ("acquire :a; release :b", UNKNOWN),
-        ("acquire :a; acquire :b; release nil", UNKNOWN),
-        ("acquire :a => 7; release :a; acquire :b => 8", GOOD),
-        ("acquire :a; acquire :b; acquire :a", BAD),
-    ]);
-    // The advice works.
+fn the_advice_for_values_that_may_name_keys_works() {
     let locks = calls("acquire :a; acquire :b");
     let (_, printed) = command(&locks, &[]);
     assert!(printed.contains("--key") && printed.contains("the same :key") && printed.contains("line 4"), "{printed}");
     assert_eq!(command(&locks, &["--key", "a"]).0, Some(0));
     assert_eq!(verdict(&locks.replace(":value", ":key 0 :value")), BAD);
-}
-
-#[test]
-fn an_explanation_names_the_values_and_the_lines_that_wrote_them() {
-    let cases = [
-        ("write 1; write 2; read nil => 1", "2 (written in line 4)"),
-        ("write 1; write 2; read nil => 2; read nil => 1", "2 (written in line 4)"),
-        ("write 1; write 3; write 4 => fail; write 2; read nil => 1; write 5", "2 (written in line 8)"),
-        ("write 1; write 3 => info; write 2; read nil => 1", "2 (written in line 6) or 3"),
-        ("write [1 1]; cas [1 [1 2]]; write [2 3]; read [1 nil] => [1 1]", "2 (written in line 4)"),
-    ];
-    for (short, states) in cases {
-        let result = checked(&calls(short), None).result;
-        let reason = &result.violation().expect(short).reason;
-        assert!(reason.ends_with(&format!("can only have been {states}")), "{short}: {reason}");
-    }
-}
-
-#[test]
-fn a_log_does_not_pass_because_the_line_that_convicts_it_is_damaged() {
-    let prefix = "2020-01-01 10:00:00,123{GMT}\tINFO\t[jepsen worker 1] jepsen.util: ";
-    let log = |fourth: &str, end: &str| {
-        let events = ["0\t:invoke\t:write\t1", "0\t:ok\t:write\t1", "1\t:invoke\t:read\tnil"];
-        let before = events.map(|event| format!("{prefix}{event}\n")).concat();
-        format!("{before}{fourth}{prefix}2\t:invoke\t:write\t3\n{prefix}2\t:ok\t:write\t3\n{end}")
-    };
-    let is_unknown_at = |text: String, line: usize| {
-        let result = checked(&text, None).result;
-        let says_line = matches!(&result, CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: ")));
-        assert!(says_line, "{text}: {result:?}");
-    };
-    let whole = format!("{prefix}1\t:ok\t:read\t2\n");
-    let complete = "INFO jepsen.core: Run complete, writing\n";
-    assert_eq!(verdict(&log(&whole, complete)), BAD);
-    for cut in "2020-".len()..whole.len() - 2 {
-        is_unknown_at(log(&format!("{}\n", &whole[..cut]), ""), 4);
-    }
-    for damaged in ["k\t:read\t2\n", "k :read 2\n", "til: 1 :ok :read 2\n", "\0\0\0\n", &prefix[..50]] {
-        is_unknown_at(log(damaged, ""), 4);
-    }
-    // Nothing is left of the line. Only the end of the run shows that it is missing.
-    is_unknown_at(log("", complete), 3);
-    assert_eq!(verdict(&log("", "")), GOOD);
-    assert_eq!(verdict(&log("WARN jepsen.core: Process 1 indeterminate\n", complete)), GOOD);
 }
 
 #[test]
@@ -204,30 +98,7 @@ fn advice_names_a_model_or_a_file_only_if_it_fits() {
 }
 
 #[test]
-fn a_transaction_may_be_called_read_or_write() {
-    all_get_their_verdicts(&[
-        ("write [[:w 1 5] [:w 2 6]]; read [[:r 1 nil] [:r 2 nil]] => [[:r 1 5] [:r 2 6]]", GOOD),
-        ("write [[:w 1 5] [:w 2 6]]; read [[:r 1 nil] [:r 2 nil]] => [[:r 1 5] [:r 2 nil]]", BAD),
-    ]);
-}
-
-#[test]
-fn a_verdict_does_not_rest_on_a_guessed_initial_value() {
-    all_get_their_verdicts(&[
-        ("read nil => 0; write 1; read nil => 1", GOOD),
-        ("write 0 => fail; cas [0 1]", GOOD),
-        ("read nil => 7; write 1; read nil => 1", UNKNOWN),
-        ("cas [7 1] => info; read nil => 1; read nil => 1", UNKNOWN),
-        ("read [1 nil] => [1 0]; read [2 nil]", UNKNOWN),
-        ("txn [[:r :x nil] [:r :y nil]] => [[:r :x 1] [:r :y 2]]", UNKNOWN),
-        // No initial value explains these.
-        ("read nil => 0; read nil => nil", BAD),
-        ("read nil => 7; write 1; read nil => 7", BAD),
-        ("write 1; read nil => 0", BAD),
-        ("txn [[:r :x nil]] => [[:r :x 1]]; txn [[:r :x nil]] => [[:r :x 2]]", BAD),
-        // The value is that of a failed write.
-        ("write 7 => fail; read nil => 7", BAD),
-    ]);
+fn the_initial_value_is_reported_and_can_be_chosen() {
     let (zero, seven) = (calls("read nil => 0"), calls("read nil => 7"));
     let (code, printed) = command(&zero, &[]);
     assert!(code == Some(0) && printed.contains("assumed that registers begin with 0"), "{printed}");
@@ -239,69 +110,12 @@ fn a_verdict_does_not_rest_on_a_guessed_initial_value() {
 }
 
 #[test]
-fn a_failed_cas_shows_another_value_only_in_an_old_log_without_other_failures() {
-    let lines = |prefix: &str, more: &str| {
-        let events = format!(":invoke :write 1;:ok :write 1;:invoke :cas [1 2];:fail :cas [1 2]{more}");
-        events.split(';').map(|event| format!("{prefix}0 {event}\n")).collect::<String>()
-    };
-    assert_eq!(verdict(&lines("INFO  jepsen.util - ", "")), BAD);
-    assert_eq!(verdict(&lines("INFO  jepsen.util - ", " :no-leader")), GOOD);
-    assert_eq!(verdict(&lines("INFO  jepsen.util - ", ";:invoke :write 3;:fail :write 3")), GOOD);
-    assert_eq!(verdict(&lines("INFO [jepsen worker 0] jepsen.util: ", "")), GOOD);
-    assert_eq!(verdict(&lines("", "")), GOOD);
-}
-
-#[test]
-fn whatever_cannot_be_used_makes_the_verdict_unknown_and_names_the_line() {
-    let edn = |more: &str| calls("write 12") + more;
-    let table = |more: &str| format!("0\t:invoke\t:write\t12\n0\t:ok\t:write\t12\n{more}");
-    let log = |more: &str| format!("jepsen.util: 0 :invoke :write 12\njepsen.util: 0 :ok :write 12\n{more}");
+fn an_incomplete_history_of_either_format_is_unknown_and_names_the_line() {
     let own = corpus("names/good-1.ndjson");
-    let cases = [
-        (String::new(), 1),
-        ("[]".to_owned(), 1),
-        ("{:process :nemesis :type :info :f :start}\n".to_owned(), 1),
-        ("INFO jepsen.core: Running test\n".to_owned(), 1),
-        (calls("write 1 => info"), 1),
-        // If the call was left out, the read would be a violation.
-        (calls("write 1; add 1; read nil => 2"), 3),
-        (calls("write 1; cas 3"), 3),
-        (calls("write 1; write 2 => 3"), 4),
-        (calls("write 1; write #object[Foo 0x1 \"\"]"), 3),
-        (calls("read [1 nil]; read nil"), 3),
-        (calls("read [1 nil] => [2 nil]"), 2),
-        (calls("read [1 nil] => 5"), 2),
-        (calls("cas [[1 2] [3 4]]"), 1),
-        (calls("acquire [:a 1]; acquire [:b 2]"), 1),
-        (calls("txn [[:append 1 2]]"), 2),
-        (calls("txn [[:w 1 2] [:r 1 nil]] => [[:w 1 2]]"), 2),
-        (format!("[{}", edn("")), 2),
-        (format!("[{}]\n[]", edn("")), 4),
-        (edn("{:process 0 :type :inv"), 3),
-        (edn("{:type :invoke :f :read}"), 3),
-        (edn("{:process 0 :type :done :f :read}"), 3),
-        (edn("{:process 1 :type :ok :f :read :value 2}"), 3),
-        (edn("{:process 1 :type :info :f :write :value 2}"), 3),
-        (edn("{:process 1 :type :invoke :f :write :value 1 :value 2}"), 3),
-        (edn("{:process 1 :type :invoke :f :read}\n{:process 1 :type :invoke :f :read}"), 4),
-        (edn("{:process 1 :type :invoke :f :read}\n{:process 1 :type :ok :f :write}"), 4),
-        (edn("{:index 9 :process 1 :type :invoke :f :read}\n{:index 3 :process 1 :type :ok :f :read}"), 4),
-        (table("something else\n"), 3),
-        (table("1\t:invoke\t:write\t2 3\n"), 3),
-        (table("1\t:invoke\t:read\tnil\n1\t:ok\t:read\t1"), 4),
-        (log("jepsen.util: 1 :okay :read 2\n"), 3),
-        (log("jepsen.util: 1 :invoke :cas [1\n"), 3),
-        (log("jepsen.ut"), 3),
-        (log("other.logger: 1\t:invoke\t:write\t2\n"), 3),
-        (log("jepsen.core: Waiting\n1 :invoke :write 2\njepsen.util: 0 :invoke :read nil\n"), 4),
-        (log("jepsen.core: Running test\njepsen.util: 0 :invoke :read nil\n"), 3),
-        (own[..own.len() - 9].to_owned(), own.lines().count()),
-    ];
-    for (text, line) in cases {
-        let result = checked(&text, None).result;
-        let says_line = matches!(&result, CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: ")));
-        assert!(says_line, "{text}: {result:?}");
-    }
+    let result = result_of(&own[..own.len() - 9]);
+    let last_line = format!("line {}: ", own.lines().count());
+    assert!(matches!(&result, CheckResult::Unknown(why) if why.starts_with(&last_line)), "{result:?}");
+
     let (code, printed) = command(calls("write 1; add 1"), &[]);
     assert!(code == Some(2) && printed.starts_with("file: line 3: "), "{printed}");
 }

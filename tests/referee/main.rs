@@ -2,12 +2,13 @@
 
 mod analysis;
 mod check_command;
-mod checker;
 mod comparison;
 mod conflict_checks;
 mod controls;
 mod corpus;
 mod disks_and_clocks;
+#[path = "../../src/check/tests/edn_shorthand.rs"]
+mod edn_shorthand;
 mod faults;
 mod figures;
 mod first_screen;

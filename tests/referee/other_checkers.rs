@@ -5,7 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_referee::internals::checker::{Budget, NameCall, RegisterRet, names};
+use quorate_check::Budget;
+use quorate_check::models::{NameCall, RegisterRet, check_names};
 use quorate_referee::{CheckResult, ResultKind, export, read_history};
 use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, ToyName};
 use test_support::porcupine::Porcupine;
@@ -45,7 +46,7 @@ fn exported(calls: &[NameCall]) -> ExportedHistory {
     let (edn, log) = (export::edn(register), export::log(register));
     let word = |text: &str| ResultKind::of(&verdict_on(text));
     ExportedHistory {
-        name: ResultKind::of(&names::check(calls, &Budget::unlimited())),
+        name: ResultKind::of(&check_names(calls, &Budget::unlimited())),
         register: word(&log),
         register_in_edn: word(&edn),
         edn,
@@ -95,7 +96,7 @@ fn many_names_in_one_file_are_checked_separately() {
         Some(RegisterRet::Read(value)) => Some(value),
         _ => None,
     });
-    *read.unwrap() = quorate_referee::internals::checker::Value::Int(4_711);
+    *read.unwrap() = quorate_check::models::Value::Int(4_711);
     assert!(verdict_on(&export::edn_of_many(&registers)).violation().is_some());
 }
 

@@ -122,7 +122,7 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     let edn = edn.as_str().expect("a text");
     for line in edn.lines() {
         assert!(line.starts_with("{:index ") && line.ends_with('}'), "{line}");
-        let read = quorate_referee::internals::formats::EdnReader::new(line).next_element();
+        let read = quorate_check::jepsen::EdnReader::new(line).next_element();
         assert!(matches!(read, Ok(Some(_))), "{line}");
     }
     assert!(edn.contains(":type :invoke") && edn.contains(":type :ok"), "{edn}");

@@ -3,6 +3,7 @@
 pub mod browser;
 pub mod certificates;
 pub mod clusters;
+#[path = "../../src/check/tests/generated_histories.rs"]
 pub mod generated_histories;
 pub mod memory_registry;
 pub mod porcupine;

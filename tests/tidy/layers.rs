@@ -49,19 +49,26 @@ const LAYERS: &[(&str, &[&str])] = &[
             "http", "panics", "world", "budget", "room", "flaws",
         ],
     ),
+    ("check/call", &[]),
+    ("check/hash", &[]),
+    ("check/spec", &["hash"]),
+    ("check/search", &["call", "hash", "spec"]),
+    ("check/specs", &["call", "hash", "spec", "search"]),
+    ("check/formats", &["call", "spec", "search", "specs"]),
+    ("check/examples", &[]),
+    ("check/tests", &[]),
     ("web/bundle", &[]),
     ("referee/web", &[]),
-    ("referee/checker", &[]),
     ("referee/run", &[]),
     ("referee/machine", &["run"]),
-    ("referee/formats", &["checker", "run"]),
+    ("referee/formats", &["run"]),
     ("referee/saved", &["run", "formats"]),
-    ("referee/analysis", &["checker", "run", "formats"]),
+    ("referee/analysis", &["run", "formats"]),
     ("referee/promises", &["run", "saved", "analysis"]),
-    ("referee/report", &["checker", "run", "formats", "saved", "analysis", "promises", "web"]),
-    ("referee/check", &["checker", "run", "formats", "analysis"]),
+    ("referee/report", &["run", "formats", "saved", "analysis", "promises", "web"]),
+    ("referee/check", &["run", "formats", "analysis"]),
     ("referee/compare", &["run", "formats", "saved"]),
-    ("referee/systems", &["checker", "run", "formats", "report"]),
+    ("referee/systems", &["run", "formats", "report"]),
 ];
 /// The crates whose files are one layer.
 const FLAT: &[&str] = &["client", "cli", "main", "patches", "process"];
@@ -222,6 +229,13 @@ fn files_import_each_other_only_in_the_known_cycles() {
 }
 
 #[test]
+fn the_checker_needs_no_other_crate_of_ours() {
+    let needed = dependencies(&read("Cargo.lock"), "quorate-check");
+    assert!(needed.contains("rayon"), "{needed:?}");
+    assert!(!needed.iter().any(|name| name.starts_with("quorate")), "{needed:?}");
+}
+
+#[test]
 fn a_planted_breach_is_found() {
     let planted = [
         ("api/model/query.rs", "use crate::wire::body::NamesBody;"),
@@ -237,7 +251,7 @@ fn a_planted_breach_is_found() {
         ("server/net/links.rs", "use crate::cluster::Cluster;"),
         ("server/raft/state_machine.rs", "let at = UnixMillis(self.clock.wall_ms());"),
         ("server/attic/x.rs", ""),
-        ("referee/checker/names.rs", "use crate::run::history::Header;"),
+        ("check/search/dfs.rs", "use crate::specs::names::NameSpec;"),
         ("referee/run/runner.rs", "use quorate_client::Caller;"),
         ("referee/systems/nodes.rs", "use quorate_client::Client;"),
     ];

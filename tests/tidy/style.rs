@@ -156,7 +156,7 @@ fn every_file_keeps_the_rules() {
 
 #[test]
 fn public_types_have_names_of_their_own_in_each_crate() {
-    for directory in ["src/api", "src/client", "src/server", "src/referee", "src/cli"] {
+    for directory in ["src/api", "src/client", "src/server", "src/check", "src/referee", "src/cli"] {
         assert_none(defined_twice(&sources(directory)));
     }
 }
@@ -176,7 +176,7 @@ fn the_architecture_page_names_every_directory_and_only_files_that_exist() {
     let named = named_paths(&page).collect::<BTreeSet<_>>();
     let gone = named.iter().filter(|path| !root().join(path).exists()).collect::<Vec<_>>();
     assert_eq!(gone, Vec::<&&str>::new(), "the page names what is gone");
-    let parents = ["src", "src/api", "src/server", "src/referee"];
+    let parents = ["src", "src/api", "src/server", "src/check", "src/referee"];
     let entries = parents.iter().flat_map(|parent| fs::read_dir(root().join(parent)).unwrap());
     let directories = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
     let names = directories.map(|path| format!("{}/", path.strip_prefix(root()).unwrap().display()));

@@ -3,14 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_check::models::{GroupCall, KeyedRegisterCall, NameCall, check_groups, check_names, check_registers};
+use quorate_check::{Budget, CheckResult, Counterexample};
 use rayon::prelude::*;
 
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::checker::groups::{self, GroupCall};
-use crate::checker::names::{self, NameCall};
-use crate::checker::registers::{self, KeyedRegisterCall};
-use crate::checker::{Budget, CheckResult, Counterexample};
 use crate::formats::own;
 use crate::run::history::{ObjectKey, Operation};
 
@@ -50,17 +48,17 @@ pub fn check(timeline: &Timeline, scope: Scope) -> Vec<(String, KeyResult)> {
     let mut results = Vec::new();
     if matches!(scope, Scope::Names | Scope::Writes) {
         let of_keys = by_key(timeline, scope, &calls.names, &calls.name_events, |call: &NameCall| &call.name);
-        results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, names::check))));
+        results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, check_names))));
     }
     if matches!(scope, Scope::Groups | Scope::Writes) {
         let of_keys = by_key(timeline, scope, &calls.groups, &calls.group_events, |call: &GroupCall| &call.group);
-        results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, groups::check))));
+        results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, check_groups))));
     }
     if scope == Scope::Registers {
         let of_keys =
             by_key(timeline, scope, &calls.registers, &calls.register_events, |call: &KeyedRegisterCall| &call.key);
         results
-            .par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, registers::check))));
+            .par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, check_registers))));
     }
     results
 }

@@ -7,12 +7,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::{FormatError, History, HistoryModel};
-use crate::checker::Call;
-use crate::checker::groups::{GroupCall, GroupOp, GroupRet};
-use crate::checker::names::{NameCall, NameOp, NameRet};
-use crate::checker::registers::{KeyedRegisterCall, RegisterOp, RegisterRet, Value};
-use crate::checker::token::TokenValue;
+use quorate_check::Call;
+use quorate_check::jepsen::{FormatError, HistoryModel};
+use quorate_check::models::{
+    GroupCall, GroupOp, GroupRet, KeyedRegisterCall, NameCall, NameOp, NameRet, RegisterOp, RegisterRet, TokenValue,
+    Value,
+};
+
+use super::History;
 use crate::run::history::{
     EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process, RegisterResult,
     WhereisResult,

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_api::{Mode, NodeId};
+use quorate_check::Budget;
+use quorate_check::models::check_names;
 use quorate_client::Caller;
-use quorate_referee::internals::checker::{Budget, names};
 use quorate_referee::internals::systems::{Guarantees, RegistryClient};
 use quorate_referee::internals::{Recorder, formats};
 use quorate_referee::{CheckResult, Completion, Operation, Process, Side, SystemClient};
@@ -115,7 +116,7 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
         let events = load.recorder.take();
         let calls = formats::calls(&events).unwrap();
         assert!(calls.names.len() > 200, "only {} calls", calls.names.len());
-        let verdict = names::check(&calls.names, &Budget::steps(5_000_000));
+        let verdict = check_names(&calls.names, &Budget::steps(5_000_000));
         assert!(matches!(verdict, CheckResult::Linearizable), "{verdict:?}");
     });
 }

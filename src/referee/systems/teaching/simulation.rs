@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
+use quorate_check::models::check_names;
+use quorate_check::{Budget, CheckResult};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::caspaxos::{CasPaxos, Flaws};
 use super::commit::{Phases, Site};
 use super::protocol::{Answer, CallId, Outbox, Protocol};
-use crate::checker::{Budget, CheckResult, names};
 use crate::formats::own;
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
 use crate::systems::calls::{Change, answered};
@@ -154,7 +155,7 @@ impl<P: Protocol> Simulation<P> {
     }
 
     fn verdict(&self) -> CheckResult {
-        names::check(&own::calls(&self.events).unwrap().names, &Budget::steps(1_000_000))
+        check_names(&own::calls(&self.events).unwrap().names, &Budget::steps(1_000_000))
     }
 
     /// Ends all faults, and gives the nodes time to agree.

@@ -5,32 +5,23 @@
 //! Kroening 2015, *Faster linearizability checking via P-compositionality*). Nothing here reads a
 //! clock. In reading order:
 //!
-//! - [`history`]: calls, and the form in which the engines read them
-//! - [`spec`]: what an object may do; `cached_spec` remembers its steps
-//! - [`names`], [`groups`] and their [`token`]s, [`kv`], [`registers`]: the objects that can be
-//!   checked
+//! - `history`: the form in which the engines read the calls
+//! - `cached_spec`: numbers the states of a specification, and computes each step once
 //! - `race`: two engines search for an explanation, and the first result counts; `budget`
 //!   stops them
 //! - `dfs`, the engine that explains linearizable histories quickly
 //! - `frontier`, the engine that refutes others quickly
-//! - `open_sets`, `hash`: what the engines use to remember where they were
+//! - `open_sets`: what the engines use to remember where they were
 //! - `minimise`: reduces a violation to a few calls
 
 mod budget;
 mod cached_spec;
 mod dfs;
 mod frontier;
-pub mod groups;
-mod hash;
-pub mod history;
-pub mod kv;
+mod history;
 mod minimise;
-pub mod names;
 mod open_sets;
 mod race;
-pub mod registers;
-pub mod spec;
-pub mod token;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,9 +29,10 @@ use std::fmt;
 use rayon::prelude::*;
 
 pub use budget::{Budget, OUT_OF_BUDGET};
-pub use history::Call;
 pub use race::Engines;
-pub use spec::Spec;
+
+use crate::call::Call;
+use crate::spec::Spec;
 
 /// Result of a check. `Unknown` is never a pass.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use std::collections::{HashMap, VecDeque};
 
 use super::budget::{OUT_OF_MEMORY, REMEMBERED_BYTES_MAX, SearchOutcome, StepCounter};
 use super::cached_spec::{CachedSpec, Next};
-use super::hash::FastHash;
 use super::history::{NONE, ObjectHistory};
 use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
-use super::spec::Spec;
+use crate::hash::FastHash;
+use crate::spec::Spec;
 
 /// Number of configurations that are tried for one return, at about 60 bytes each.
 const CONFIGURATIONS_MAX: usize = 6_000_000;

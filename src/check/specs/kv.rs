@@ -13,9 +13,9 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use super::hash::FastHash;
-use super::history::Call;
-use super::spec::Spec;
+use crate::call::Call;
+use crate::hash::FastHash;
+use crate::spec::Spec;
 
 /// Text that is cheap to compare and to append to. Among `n` different texts, two are taken for
 /// equal with odds of about n² / 2¹²⁷.

@@ -12,13 +12,15 @@ use std::str::FromStr;
 
 use super::objects::{self, FailedWrites, KeyedCall, ObjectCalls};
 use super::{CallLog, Kind, short};
-use crate::checker::kv::KvSpec;
-use crate::checker::registers::{
-    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, RegisterState, Txn, TxnPart, Value,
-};
-use crate::checker::{self, Budget, Call, CheckResult, Counterexample, STATES_SHOWN_MAX, Spec};
+use crate::call::Call;
 use crate::formats::CheckedHistory;
 use crate::formats::edn::EdnReader;
+use crate::search::{Budget, CheckResult, Counterexample, STATES_SHOWN_MAX, check_keys};
+use crate::spec::Spec;
+use crate::specs::kv::KvSpec;
+use crate::specs::registers::{
+    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, RegisterState, Txn, TxnPart, Value,
+};
 
 /// Value that every register holds before the first call. It is written as in EDN.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +65,7 @@ impl JepsenHistory {
     }
 
     /// Keeps only the calls about one key, and returns whether there are any.
-    pub(in crate::formats) fn only(&mut self, key: &str) -> bool {
+    pub fn only(&mut self, key: &str) -> bool {
         fn retain<O, R>(calls: &mut Vec<KeyedCall<O, R>>, key: &str) -> bool {
             // A shell takes the quotes of a string away.
             let spellings = [key.to_owned(), format!("{key:?}"), format!(":{key}")];
@@ -83,11 +85,11 @@ impl JepsenHistory {
         }
     }
 
-    pub(in crate::formats) fn has_registers(&self) -> bool {
+    pub fn has_registers(&self) -> bool {
         matches!(self.objects, ObjectCalls::Register(..) | ObjectCalls::MultiRegister(_))
     }
 
-    pub(in crate::formats) fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
+    pub fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
         let as_one = self.check_reading(initial, budget);
         let Some(with_keys) = &self.with_keys else { return as_one };
         let (reading, found) = match (&as_one.result, with_keys.check_reading(initial, budget).result) {
@@ -238,7 +240,7 @@ fn by_key<S: Spec>(
     budget: &Budget,
     spec: impl Fn(&str, &[&Call<S::Op, S::Ret>]) -> S + Sync,
 ) -> CheckResult {
-    checker::check_keys(calls, |keyed| (&keyed.key, &keyed.call), |key, calls| spec(key, calls), budget)
+    check_keys(calls, |keyed| (&keyed.key, &keyed.call), |key, calls| spec(key, calls), budget)
 }
 
 /// Returns nil, and the values that calls may have found before the first write took effect.

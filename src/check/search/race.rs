@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::budget::{Budget, SearchOutcome, StepCounter};
 use super::dfs::Dfs;
 use super::frontier::{Frontier, Unexplained};
-use super::history::{Call, ObjectHistory};
+use super::history::ObjectHistory;
 use super::minimise;
-use super::spec::Spec;
 use super::{CheckResult, Counterexample};
+use crate::call::Call;
+use crate::spec::Spec;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Engines {

@@ -20,7 +20,7 @@ use super::STATES_SHOWN_MAX;
 use super::budget::{Budget, SearchOutcome, StepCounter};
 use super::frontier::{Frontier, Unexplained};
 use super::history::{ObjectHistory, PreparedCall};
-use super::spec::Spec;
+use crate::spec::Spec;
 
 pub(super) struct Explanation {
     pub culprit: u32,

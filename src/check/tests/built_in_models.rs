@@ -2,12 +2,13 @@
 
 use std::fmt::Debug;
 
-use quorate_referee::CheckResult;
-use quorate_referee::internals::checker::{
-    self, Budget, Call, Engines, GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameCall, NameOp, NameRet, NameSpec,
-    RegisterOp, RegisterRet, RegisterSpec, Spec, TokenValue, Value, names,
+use quorate_check::models::{
+    GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameCall, NameOp, NameRet, NameSpec, RegisterOp, RegisterRet,
+    RegisterSpec, TokenValue, Value, check_names,
 };
-use test_support::generated_histories::{
+use quorate_check::{Budget, Call, CheckResult, Counterexample, Engines, Spec, check, check_with};
+
+use crate::generated_histories::{
     self, FLAWS, SeededRng, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
 };
 
@@ -51,7 +52,7 @@ where
         assert_eq!(generated_histories::brute_force(&plain, &calls), expected, "seed {seed}: {calls:#?}");
         assert!(expected || flaw.is_some(), "seed {seed}: a sound history is called illegal: {calls:#?}");
         let verdicts = [Engines::Race, Engines::DepthFirst, Engines::Frontier]
-            .map(|engines| checker::check_with(&spec, &calls, &Budget::unlimited(), engines));
+            .map(|engines| check_with(&spec, &calls, &Budget::unlimited(), engines));
         for verdict in &verdicts {
             assert_eq!(verdict.is_linearizable(), expected, "seed {seed}: {verdict:?} of {calls:#?}");
             assert_eq!(verdict, &verdicts[0], "seed {seed}");
@@ -77,7 +78,7 @@ where
     counted
 }
 
-fn calls_known<O: Debug, R: Debug>(calls: &[Call<O, R>], violation: &checker::Counterexample) -> bool {
+fn calls_known<O: Debug, R: Debug>(calls: &[Call<O, R>], violation: &Counterexample) -> bool {
     violation.calls.contains(&violation.call)
         && violation.calls.is_sorted_by_key(|&index| calls[index].invoke)
         && calls[violation.call].complete == Some(violation.at)
@@ -150,19 +151,19 @@ fn long_correct_histories_are_linearizable() {
         let budget = Budget::unlimited();
         let register = generated_histories::run(ToyRegister::new(5, true), shape, &mut rng);
         assert_eq!(
-            checker::check(&RegisterSpec::of(&register.iter().collect::<Vec<_>>()), &register, &budget),
+            check(&RegisterSpec::of(&register.iter().collect::<Vec<_>>()), &register, &budget),
             CheckResult::Linearizable,
             "seed {seed}"
         );
         let kv = generated_histories::run(ToyKv::new(100), shape, &mut rng);
         let spec = KvSpec::of(&kv.iter().collect::<Vec<_>>());
-        assert_eq!(checker::check(&spec, &kv, &budget), CheckResult::Linearizable, "seed {seed}");
+        assert_eq!(check(&spec, &kv, &budget), CheckResult::Linearizable, "seed {seed}");
         let name = generated_histories::run(ToyName::new(4), shape, &mut rng);
         let spec = NameSpec::of(&name.iter().collect::<Vec<_>>());
-        assert_eq!(checker::check(&spec, &name, &budget), CheckResult::Linearizable, "seed {seed}");
+        assert_eq!(check(&spec, &name, &budget), CheckResult::Linearizable, "seed {seed}");
         let group = generated_histories::run(ToyGroup::new(seed % 3 != 0), shape, &mut rng);
         let spec = GroupSpec::of(&group.iter().collect::<Vec<_>>());
-        assert_eq!(checker::check(&spec, &group, &budget), CheckResult::Linearizable, "seed {seed}");
+        assert_eq!(check(&spec, &group, &budget), CheckResult::Linearizable, "seed {seed}");
     }
 }
 
@@ -177,8 +178,7 @@ fn a_stale_read_in_a_long_history_is_convicted_and_shown_in_a_few_calls() {
         calls.push(call(RegisterOp::Write(Value::Int(-1)), RegisterRet::Done, end + 1));
         calls.push(call(RegisterOp::Write(Value::Int(-2)), RegisterRet::Done, end + 3));
         calls.push(call(RegisterOp::Read, RegisterRet::Read(Value::Int(-1)), end + 5));
-        let verdict =
-            checker::check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::unlimited());
+        let verdict = check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::unlimited());
         let violation = verdict.violation().expect("it is illegal");
         let count = calls.len();
         assert_eq!(violation.call, count - 1);
@@ -197,7 +197,7 @@ fn token(number: u64) -> Option<TokenValue> {
 }
 
 fn names(calls: &[NameCall]) -> CheckResult {
-    names::check(calls, &Budget::unlimited())
+    check_names(calls, &Budget::unlimited())
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn a_grant_seen_only_after_it_was_ended_by_its_token_had_been_issued() {
 #[test]
 fn a_history_without_calls_is_unknown() {
     assert!(matches!(names(&[]), CheckResult::Unknown(_)));
-    assert!(matches!(checker::check(&RegisterSpec::of(&[]), &[], &Budget::unlimited()), CheckResult::Unknown(_)));
+    assert!(matches!(check(&RegisterSpec::of(&[]), &[], &Budget::unlimited()), CheckResult::Unknown(_)));
 }
 
 #[test]
@@ -290,11 +290,11 @@ fn a_budget_that_runs_out_is_unknown() {
     let ret = Some(RegisterRet::Read(Value::Int(99)));
     calls.push(Call { process: 50, op: RegisterOp::Read, invoke: 2_000, complete: Some(2_001), result: ret });
     assert!(matches!(
-        checker::check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::steps(20_000)),
+        check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::steps(20_000)),
         CheckResult::Unknown(_)
     ));
     assert!(matches!(
-        checker::check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::until(&|| true)),
+        check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::until(&|| true)),
         CheckResult::Unknown(_)
     ));
 }

@@ -6,11 +6,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::{CallLog, Kind, LogEvent, LoggedCall, short};
-use crate::checker::Call;
-use crate::checker::kv::{KvOp, KvRet, Text};
-use crate::checker::registers::{MutexOp, RegisterOp, RegisterRet, Txn, TxnPart, Value};
+use crate::call::Call;
 use crate::formats::edn::Edn;
 use crate::formats::{FormatError, HistoryModel};
+use crate::specs::kv::{KvOp, KvRet, Text};
+use crate::specs::registers::{MutexOp, RegisterOp, RegisterRet, Txn, TxnPart, Value};
 
 /// Call about one of many objects. The key is EDN, and empty if there is only one object.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,10 +9,11 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use super::hash::hash128;
-use super::spec::Spec;
 use super::token::{KnownTokens, TokenValue, is_empty_between};
-use super::{Budget, Call, CheckResult, check_keys};
+use crate::call::Call;
+use crate::hash::hash128;
+use crate::search::{Budget, CheckResult, check_keys};
+use crate::spec::Spec;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCall {
@@ -61,7 +62,7 @@ pub enum GroupRet {
 }
 
 /// Checks the calls about all groups. The result for no calls is `Unknown`.
-pub fn check(calls: &[GroupCall], budget: &Budget) -> CheckResult {
+pub fn check_groups(calls: &[GroupCall], budget: &Budget) -> CheckResult {
     check_keys(calls, |call| (&call.group, &call.call), |_, calls| GroupSpec::of(calls), budget)
 }
 

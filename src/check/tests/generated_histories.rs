@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use quorate_referee::internals::checker::{
-    Call, GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, Spec, Text, TokenValue,
-    Txn, TxnPart, Value,
+use quorate_check::models::{
+    GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, Text, TokenValue, Txn, TxnPart,
+    Value,
 };
+use quorate_check::{Call, Spec};
 
 /// Random numbers that depend on the seed alone and never change (SplitMix64).
 #[derive(Clone)]

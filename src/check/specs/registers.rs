@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
-use super::hash::FastHash;
-use super::history::Call;
-use super::spec::Spec;
-use super::{Budget, CheckResult, check_keys};
+use crate::call::Call;
+use crate::hash::FastHash;
+use crate::search::{Budget, CheckResult, check_keys};
+use crate::spec::Spec;
 
 /// An operation on one of several registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct KeyedRegisterCall {
 }
 
 /// Checks each register separately. All of them begin as nil.
-pub fn check(history: &[KeyedRegisterCall], budget: &Budget) -> CheckResult {
+pub fn check_registers(history: &[KeyedRegisterCall], budget: &Budget) -> CheckResult {
     check_keys(history, |keyed| (&keyed.key, &keyed.call), |_, calls| RegisterSpec::naming_all_values(calls), budget)
 }
 

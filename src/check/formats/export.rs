@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::Arc;
 
-use crate::checker::Call;
-use crate::checker::names::{NameCall, NameOp, NameRet};
-use crate::checker::registers::{KeyedRegisterCall, RegisterOp, RegisterRet, Value};
-use crate::checker::token::TokenValue;
+use crate::call::Call;
+use crate::specs::names::{NameCall, NameOp, NameRet};
+use crate::specs::registers::{KeyedRegisterCall, RegisterOp, RegisterRet, Value};
+use crate::specs::token::TokenValue;
 
 type NameHistory<'a> = [&'a Call<NameOp, NameRet>];
 type RegisterCall = Call<RegisterOp, RegisterRet>;

@@ -8,10 +8,10 @@
 
 use super::budget::{OUT_OF_MEMORY, REMEMBERED_BYTES_MAX, SearchOutcome, StepCounter};
 use super::cached_spec::{CachedSpec, Next};
-use super::hash::zobrist_key;
 use super::history::{NONE, ObjectHistory};
 use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
-use super::spec::Spec;
+use crate::hash::zobrist_key;
+use crate::spec::Spec;
 
 /// Number of positions that are remembered, at about 50 bytes each.
 const MEMO_LEN_MAX: usize = 10_000_000;

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use super::hash::FastHash;
+use crate::hash::FastHash;
 
 /// Number of a set. The empty set is 0.
 pub(super) type OpenSet = u32;

@@ -11,7 +11,7 @@ use std::fmt;
 use std::ops::Bound::Excluded;
 use std::sync::Arc;
 
-use super::hash::FastHash;
+use crate::hash::FastHash;
 
 /// Token as a result shows it. Numbers of one key rise from grant to grant; words, of systems
 /// without an order, are only equal or not.

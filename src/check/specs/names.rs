@@ -8,10 +8,11 @@ use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
-use super::hash::FastHash;
-use super::spec::Spec;
 use super::token::{KnownTokens, TokenValue};
-use super::{Budget, Call, CheckResult, check_keys};
+use crate::call::Call;
+use crate::hash::FastHash;
+use crate::search::{Budget, CheckResult, check_keys};
+use crate::spec::Spec;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameCall {
@@ -65,7 +66,7 @@ pub enum NameRet {
 }
 
 /// Checks the calls about all names. The result for no calls is `Unknown`.
-pub fn check(calls: &[NameCall], budget: &Budget) -> CheckResult {
+pub fn check_names(calls: &[NameCall], budget: &Budget) -> CheckResult {
     check_keys(calls, |call| (&call.name, &call.call), |_, calls| NameSpec::of(calls), budget)
 }
 

@@ -20,17 +20,34 @@ use std::fmt;
 pub use checking::{InitialValue, JepsenHistory};
 
 use super::edn::Edn;
-use super::{FormatError, History, HistoryModel};
+use super::{FormatError, HistoryModel};
 
-/// Reads a history. It is an error only if the text is no history at all.
-pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
+/// The reason why a text cannot be checked.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JepsenError {
+    /// The text is not a history, or Jepsen's formats cannot express the requested model.
+    #[error(transparent)]
+    Unrecognised(FormatError),
+    /// The text is a history, but a part of it cannot be used, so its verdict is unknown.
+    #[error(transparent)]
+    Incomplete(FormatError),
+}
+
+/// Reads the text of a `history.edn`, `history.txt` or `jepsen.log`.
+///
+/// If `model` is `None`, the model is inferred from the names of the operations.
+pub fn read(text: &str, model: Option<HistoryModel>) -> Result<JepsenHistory, JepsenError> {
     let mut log = CallLog::default();
     let read = match maps::recognise(text) {
         Ok(()) => maps::read(text, &mut log),
-        Err(not_edn) => lines::read(text, lines::recognise(text).ok_or(not_edn)?, &mut log),
+        Err(not_edn) => {
+            let format = lines::recognise(text).ok_or(JepsenError::Unrecognised(not_edn))?;
+            lines::read(text, format, &mut log)
+        }
     };
     if let Some(model @ (HistoryModel::Names | HistoryModel::Groups)) = model {
-        return Err(FormatError::new(1, format!("histories of {model} are read from ndjson. Leave out --model")));
+        let message = format!("histories of {model} are read from ndjson. Leave out --model");
+        return Err(JepsenError::Unrecognised(FormatError::new(1, message)));
     }
     let history = without_nul(text).and(read).and_then(|()| {
         if log.calls.is_empty() {
@@ -40,7 +57,7 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, F
         let (objects, with_keys) = objects::of(&log, model)?;
         Ok(JepsenHistory::new(objects, with_keys, &log))
     });
-    Ok(history.map_or_else(History::Incomplete, History::Jepsen))
+    history.map_err(JepsenError::Incomplete)
 }
 
 /// Returns an error at the first NUL. A crash leaves them in place of any number of events.

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use super::hash::FastHash;
 use super::history::ObjectHistory;
-use super::spec::Spec;
+use crate::hash::FastHash;
+use crate::spec::Spec;
 
 /// States that a step leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,12 @@
+//! The built-in specifications. In reading order:
+//!
+//! - [`registers`]: registers, transactions over several registers, and locks
+//! - [`kv`]: a key-value store with get, put and append
+//! - [`names`], [`groups`]: a registry that issues fencing [`token`]s. These share no code with
+//!   Quorate's servers, because they would share the mistakes as well.
+
+pub mod groups;
+pub mod kv;
+pub mod names;
+pub mod registers;
+pub mod token;
