@@ -98,11 +98,6 @@ pub mod internals {
     pub use crate::run::workload::recorder::Recorder;
     pub use crate::saved::write_history;
 
-    pub mod faults {
-        pub use crate::run::faults::actions::SlowDisk;
-        pub use crate::run::faults::schedule::Fault;
-    }
-
     pub mod analysis {
         pub use crate::analysis::availability::Period;
         pub use crate::analysis::interrupted::InterruptionOutcome;
