@@ -137,6 +137,3 @@ pub mod leftovers {
 pub mod network {
     pub use crate::systems::network::missing;
 }
-
-/// Whether this build can plant flaws for the referee to find: in tests alone.
-const FLAWS: bool = cfg!(feature = "flaws");

@@ -17,12 +17,15 @@
 //! - [`maelstrom`]: nodes that were written for Maelstrom
 //! - [`external`]: real servers that a file describes, such as etcd
 //! - [`teaching`]: protocols to be read beside their papers
+//! - `flaws`: systems with an injected bug, in test builds only
 
 mod calls;
 pub mod clock;
 pub mod disk;
 pub mod environment;
 mod external;
+#[cfg(any(test, feature = "flaws"))]
+mod flaws;
 pub mod leftovers;
 mod maelstrom;
 mod messages;
@@ -64,39 +67,19 @@ const OURS: [(&str, Mode, ClientSetting); 4] = [
 /// `cp` behind our agent. It is described by a file, like the systems of others.
 const CP_AGENT: &str = "cp-agent";
 
-/// Our systems with a planted flaw: name, mode, and the value of `serve --flaw`.
-const FLAWED: [(&str, Mode, &str); 16] = [
-    ("cp-local-reads", Mode::Cp, "local-reads"),
-    ("cp-ack-early", Mode::Cp, "ack-early"),
-    ("ap-never-resolves", Mode::Ap, "never-resolve"),
-    ("cp-loses-fsyncs", Mode::Cp, "lost-fsync"),
-    ("cp-range-syncs", Mode::Cp, "range-syncs"),
-    ("cp-expires-early", Mode::Cp, "early-expiry"),
-    ("cp-expires-late", Mode::Cp, "late-expiry"),
-    ("cp-wall-clock-leases", Mode::Cp, "wall-clock-leases"),
-    ("cp-no-fencing", Mode::Cp, "no-fencing"),
-    ("cp-duplicate-member", Mode::Cp, "duplicate-member"),
-    ("cp-drops-on-resume", Mode::Cp, "drop-on-resume"),
-    ("ap-forgets-context", Mode::Ap, "forget-context"),
-    ("ap-remote-wins", Mode::Ap, "remote-wins"),
-    ("ap-forgets-records", Mode::Ap, "forget-records"),
-    ("ap-mute-losers", Mode::Ap, "mute-losers"),
-    ("ap-drops-on-resume", Mode::Ap, "drop-on-resume"),
-];
-
 /// Returns the system for one item of `--systems`, not started yet: a built-in name,
 /// `maelstrom:COMMAND`, `maelstrom-broadcast:COMMAND` or `FILE.toml`. `NAME=` before the last three
 /// gives them a name. The error is one line.
 pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, SystemChoiceError> {
-    let flawed = FLAWED.iter().filter(|_| crate::FLAWS);
-    let flawed = flawed.map(|(name, mode, flaw)| (*name, *mode, ClientSetting::Default, Some(*flaw)));
-    let mut ours = OURS.iter().map(|(name, mode, setting)| (*name, *mode, *setting, None)).chain(flawed);
-    if let Some((name, mode, setting, flaw)) = ours.find(|(known, ..)| *known == name) {
-        let (name, environment) = (name.to_owned(), environment.for_system(name));
-        return Ok(Box::new(Quorate { name, mode, setting, flaw, environment }));
+    #[cfg(any(test, feature = "flaws"))]
+    if let Some(system) = flaws::system_named(name, environment) {
+        return Ok(system);
     }
-    let flawed = teaching::FLAWED.iter().filter(|_| crate::FLAWS);
-    if let Some(model) = teaching::MODELS.iter().chain(flawed).find(|model| model.name == name) {
+    if let Some((name, mode, setting)) = OURS.into_iter().find(|(known, ..)| *known == name) {
+        let (name, environment) = (name.to_owned(), environment.for_system(name));
+        return Ok(Box::new(Quorate { name, mode, setting, flags: Vec::new(), environment }));
+    }
+    if let Some(model) = teaching::MODELS.iter().find(|model| model.name == name) {
         return Ok(Box::new(*model));
     }
     match ExternalSystem::built_in(name, environment) {
@@ -161,7 +144,10 @@ fn all_names() -> String {
 /// Returns whether the verdict on an item of `--systems` decides the result of a comparison. That
 /// is so for our systems and the user's, and not for those that are built in to compare with.
 pub fn decides(name: &str) -> bool {
-    name == CP_AGENT || !other_names().chain(teaching::FLAWED.map(|model| model.name)).any(|other| other == name)
+    let others = other_names();
+    #[cfg(any(test, feature = "flaws"))]
+    let others = others.chain([teaching::flaws::FORGETS_FREE.name]);
+    name == CP_AGENT || !others.into_iter().any(|other| other == name)
 }
 
 #[cfg(test)]
@@ -200,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_planted_flaw_does_not_change_what_a_system_promises() {
-        for (name, mode, _) in FLAWED {
+        for (name, mode, _) in flaws::FLAWED {
             assert_eq!(system(name).promises(), system(mode.as_str()).promises());
         }
     }

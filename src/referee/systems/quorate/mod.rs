@@ -95,7 +95,8 @@ pub(super) struct Quorate {
     pub name: String,
     pub mode: Mode,
     pub setting: ClientSetting,
-    pub flaw: Option<&'static str>,
+    /// Additional flags for `quorate serve`.
+    pub flags: Vec<String>,
     pub environment: TestEnvironment,
 }
 
@@ -104,7 +105,7 @@ impl Quorate {
         create_dir(&self.environment.dir)?;
         let addrs = self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
         let seeds = addrs.values().map(|at| at[1].to_string()).collect::<Vec<_>>().join(",");
-        let mut flags = self.flaw.map_or(Vec::new(), |flaw| vec!["--flaw".to_owned(), flaw.to_owned()]);
+        let mut flags = self.flags.clone();
         flags.push("--enable-faults".to_owned());
         let mut cluster = Cluster {
             mode: self.mode,

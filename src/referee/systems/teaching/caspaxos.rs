@@ -58,19 +58,10 @@ pub(super) enum Message {
     Chosen(BTreeMap<String, (Ballot, Holder)>),
 }
 
-/// Planted flaws, for the referee to find.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Flaws {
-    /// Accepting does not raise the promise (scylladb/scylladb#6139).
-    pub low_promise: bool,
-    /// An acceptor forgets a name that it accepted as free (peterbourgon/caspaxos#4).
-    pub forget_free: bool,
-}
-
 /// State of one name on an acceptor's disk.
 #[derive(Default)]
-struct Register {
-    promised: Ballot,
+pub(super) struct Register {
+    pub promised: Ballot,
     accepted: (Ballot, Holder),
 }
 
@@ -104,17 +95,16 @@ impl Proposal {
 pub(super) struct CasPaxos {
     me: NodeId,
     nodes: Vec<NodeId>,
-    flaws: Flaws,
-    registers: BTreeMap<String, Register>,
+    pub registers: BTreeMap<String, Register>,
     chosen: BTreeMap<String, (Ballot, Holder)>,
     proposals: BTreeMap<CallId, Proposal>,
     ticks: usize,
 }
 
 impl CasPaxos {
-    pub fn new(me: NodeId, nodes: &[NodeId], flaws: Flaws) -> Self {
+    pub fn new(me: NodeId, nodes: &[NodeId]) -> Self {
         let (registers, chosen, proposals) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { me, nodes: nodes.to_vec(), flaws, registers, chosen, proposals, ticks: 0 }
+        Self { me, nodes: nodes.to_vec(), registers, chosen, proposals, ticks: 0 }
     }
 
     fn majority(&self) -> usize {
@@ -133,19 +123,14 @@ impl CasPaxos {
     }
 
     fn accept(&mut self, name: String, ballot: Ballot, value: Holder) -> Message {
-        let register = self.registers.entry(name.clone()).or_default();
+        let register = self.registers.entry(name).or_default();
         if ballot < register.promised {
             return Message::Conflict { ballot, promised: register.promised };
         }
         // This acceptor may have missed the prepare. A lesser ballot that arrives late must not
         // replace what is accepted here.
-        if !self.flaws.low_promise {
-            register.promised = ballot;
-        }
+        register.promised = ballot;
         register.accepted = (ballot, value);
-        if self.flaws.forget_free && register.accepted.1.is_none() {
-            self.registers.remove(&name);
-        }
         Message::Accepted { ballot }
     }
 

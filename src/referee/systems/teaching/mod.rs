@@ -5,10 +5,13 @@
 //! - [`protocol`]: what the core of a node consists of, in every protocol
 //! - [`caspaxos`], [`commit`] (two and three phases): the cores, without network or clock
 //! - [`cluster`]: runs the cores as tasks, and decides where a cut hits them
+//! - `flaws`: CASPaxos with injected bugs, in test builds only
 
 mod caspaxos;
 mod cluster;
 mod commit;
+#[cfg(any(test, feature = "flaws"))]
+pub(super) mod flaws;
 mod protocol;
 #[cfg(test)]
 mod simulation;
@@ -16,15 +19,17 @@ mod simulation;
 use async_trait::async_trait;
 use quorate_api::NodeId;
 
-use self::caspaxos::{CasPaxos, Flaws};
+use self::caspaxos::CasPaxos;
 use self::cluster::Cluster;
 use self::commit::{Phases, Site};
 use crate::run::system::{Abilities, Promises, Running, System};
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
-    CasPaxos(Flaws),
+    CasPaxos,
     Commit(Phases),
+    #[cfg(any(test, feature = "flaws"))]
+    FlawedCasPaxos(flaws::Flaws),
 }
 
 /// A system of `--systems`.
@@ -39,7 +44,7 @@ pub(super) const MODELS: [Model; 3] = [
     Model {
         name: "caspaxos",
         about: "CASPaxos (Rystsov 2018): a majority decides, and nobody leads",
-        kind: Kind::CasPaxos(Flaws { low_promise: false, forget_free: false }),
+        kind: Kind::CasPaxos,
     },
     Model {
         name: "2pc",
@@ -53,13 +58,6 @@ pub(super) const MODELS: [Model; 3] = [
     },
 ];
 
-/// Models with a planted flaw. See [`crate::FLAWS`].
-pub(super) const FLAWED: [Model; 1] = [Model {
-    name: "caspaxos-forgets-free",
-    about: "CASPaxos whose acceptors forget a name when it becomes free",
-    kind: Kind::CasPaxos(Flaws { low_promise: false, forget_free: true }),
-}];
-
 #[async_trait]
 impl System for Model {
     fn name(&self) -> &str {
@@ -68,7 +66,7 @@ impl System for Model {
 
     /// Commit promises a single truth too, but no side of a cut that goes on.
     fn promises(&self) -> Promises {
-        Promises { majority: matches!(self.kind, Kind::CasPaxos(_)), ..Promises::LINEARIZABLE }
+        Promises { majority: !matches!(self.kind, Kind::Commit(_)), ..Promises::LINEARIZABLE }
     }
 
     fn abilities(&self) -> Abilities {
@@ -79,8 +77,10 @@ impl System for Model {
         let nodes = (1..=nodes as NodeId).collect::<Vec<_>>();
         let all = nodes.iter();
         Ok(match self.kind {
-            Kind::CasPaxos(flaws) => {
-                let cores = all.map(|me| CasPaxos::new(*me, &nodes, flaws)).collect();
+            #[cfg(any(test, feature = "flaws"))]
+            Kind::FlawedCasPaxos(flaws) => flaws.start(self.about, &nodes).await,
+            Kind::CasPaxos => {
+                let cores = all.map(|me| CasPaxos::new(*me, &nodes)).collect();
                 Box::new(Cluster::start(self.about, cores).await)
             }
             Kind::Commit(phases) => {

@@ -9,8 +9,9 @@ use quorate_check::{Budget, CheckResult};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::caspaxos::{CasPaxos, Flaws};
+use super::caspaxos::CasPaxos;
 use super::commit::{Phases, Site};
+use super::flaws::Flaws;
 use super::protocol::{Answer, CallId, Outbox, Protocol};
 use crate::formats::own;
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
@@ -195,7 +196,7 @@ fn failures<P: Protocol>(simulation: &mut Simulation<P>) {
 #[test]
 fn caspaxos_is_linearizable_in_any_disorder() {
     for seed in 0..400 {
-        Simulation::new(seed, |me| CasPaxos::new(me, &NODES, Flaws::default())).disorder().assert_sound(seed);
+        Simulation::new(seed, |me| CasPaxos::new(me, &NODES)).disorder().assert_sound(seed);
     }
 }
 
@@ -205,7 +206,7 @@ fn an_acceptor_that_forgets_is_convicted() {
     let forget_free = Flaws { forget_free: true, ..Flaws::default() };
     for flaws in [low_promise, forget_free] {
         let convicted = |seed: &u64| {
-            let run = Simulation::new(*seed, |me| CasPaxos::new(me, &NODES, flaws)).disorder();
+            let run = Simulation::new(*seed, |me| flaws.inject(CasPaxos::new(me, &NODES))).disorder();
             run.verdict().violation().is_some()
         };
         let found = (0..5_000).find(convicted);

@@ -1,0 +1,90 @@
+//! CASPaxos with bugs that real implementations have had. A wrapper injects them, so that the
+//! protocol's own file contains only the correct algorithm. Only test builds compile this module.
+
+use std::collections::BTreeMap;
+
+use quorate_api::NodeId;
+
+use super::caspaxos::{CasPaxos, Message};
+use super::cluster::Cluster;
+use super::protocol::{CallId, Outbox, Protocol};
+use super::{Kind, Model};
+use crate::run::system::Running;
+use crate::systems::calls::Change;
+
+pub(in crate::systems) const FORGETS_FREE: Model = Model {
+    name: "caspaxos-forgets-free",
+    about: "CASPaxos whose acceptors forget a name when it becomes free",
+    kind: Kind::FlawedCasPaxos(Flaws { low_promise: false, forget_free: true }),
+};
+
+/// The bugs to inject.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Flaws {
+    /// Accepting does not raise the promise (scylladb/scylladb#6139).
+    pub low_promise: bool,
+    /// An acceptor forgets a name that it accepted as free (peterbourgon/caspaxos#4).
+    pub forget_free: bool,
+}
+
+impl Flaws {
+    pub fn inject(self, core: CasPaxos) -> FlawedCasPaxos {
+        FlawedCasPaxos { core, flaws: self }
+    }
+
+    /// Starts a cluster in which every node has these bugs.
+    pub async fn start(self, about: &'static str, nodes: &[NodeId]) -> Box<dyn Running> {
+        let cores = nodes.iter().map(|me| self.inject(CasPaxos::new(*me, nodes))).collect();
+        Box::new(Cluster::start(about, cores).await)
+    }
+}
+
+/// A node that damages its acceptor's state each time that it has accepted a value.
+pub(super) struct FlawedCasPaxos {
+    core: CasPaxos,
+    flaws: Flaws,
+}
+
+impl Protocol for FlawedCasPaxos {
+    type Message = Message;
+
+    fn receive(&mut self, from: NodeId, call: CallId, message: Message, out: &mut Outbox<Message>) {
+        let Message::Accept { name, ballot, value } = message.clone() else {
+            return self.core.receive(from, call, message, out);
+        };
+        let promised = self.core.registers.entry(name.clone()).or_default().promised;
+        self.core.receive(from, call, message, out);
+
+        if self.flaws.low_promise {
+            self.core.registers.entry(name.clone()).or_default().promised = promised;
+        }
+        let was_accepted = ballot >= promised;
+        if self.flaws.forget_free && was_accepted && value.is_none() {
+            self.core.registers.remove(&name);
+        }
+    }
+
+    fn message_name(message: &Message) -> &'static str {
+        CasPaxos::message_name(message)
+    }
+
+    fn id(&self) -> NodeId {
+        self.core.id()
+    }
+
+    fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Message>) {
+        self.core.call(call, name, change, out);
+    }
+
+    fn tick(&mut self, out: &mut Outbox<Message>) {
+        self.core.tick(out);
+    }
+
+    fn crash(&mut self) {
+        self.core.crash();
+    }
+
+    fn names(&self) -> BTreeMap<String, String> {
+        self.core.names()
+    }
+}
