@@ -75,3 +75,22 @@ pub(super) fn hash128(value: impl Hash) -> u128 {
     let half = |salt: u64| split_mix(FastHash::default().hash_one((salt, &value)));
     u128::from(half(1)) << 64 | u128::from(half(2))
 }
+
+/// Returns the number of bytes that a value feeds to a hasher, which approximates its size.
+pub(super) fn hashed_bytes(value: &impl Hash) -> usize {
+    let mut counter = ByteCounter(0);
+    value.hash(&mut counter);
+    counter.0
+}
+
+struct ByteCounter(usize);
+
+impl Hasher for ByteCounter {
+    fn finish(&self) -> u64 {
+        self.0 as u64
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 += bytes.len();
+    }
+}

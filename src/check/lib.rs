@@ -1,14 +1,16 @@
-//! A linearizability checker.
+#![doc = include_str!("README.md")]
 
 mod call;
 mod formats;
 mod hash;
+mod model;
 mod search;
 mod spec;
 mod specs;
 
 // What a check needs: the recorded history, and a description of the correct behaviour.
 pub use crate::call::Call;
+pub use crate::model::Model;
 pub use crate::spec::Spec;
 
 // Running a check.

@@ -3,13 +3,19 @@
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// State machine that takes one operation at a time.
+use crate::hash::hashed_bytes;
+
+/// A state machine that takes one operation at a time, and may be nondeterministic.
 ///
-/// It shares no code with the registry's own table, because it would share the mistakes as well.
+/// Every [`Model`](crate::Model) is a `Spec`. Implement this trait directly if an operation can
+/// have several correct outcomes, or cannot take effect in some states. The provided methods only
+/// tune the search, and their defaults are always correct.
 pub trait Spec: Clone + Sync {
     /// State of the object, which is compared and hashed often.
     type State: Clone + Eq + Hash + Debug + Send + Sync;
+    /// An operation with its arguments.
     type Op: Eq + Hash + Debug + Sync;
+    /// The result of an operation.
     type Ret: Eq + Hash + Debug + Sync;
 
     /// Returns the states in which a history may begin, at least one.
@@ -24,7 +30,9 @@ pub trait Spec: Clone + Sync {
 
     /// Returns whether the operation with this result never changes the state. The engines take
     /// such calls as soon as they fit; `false` is always correct.
-    fn is_read_only(&self, op: &Self::Op, ret: Option<&Self::Ret>) -> bool;
+    fn is_read_only(&self, _op: &Self::Op, _ret: Option<&Self::Ret>) -> bool {
+        false
+    }
 
     /// Returns a number that is equal for operations which no result in the history can tell apart,
     /// so that the engines can exchange them. None: only equal operations can be exchanged.
@@ -33,9 +41,11 @@ pub trait Spec: Clone + Sync {
     }
 
     /// Estimates the memory that a state points to, so that a search over large states can stop
-    /// before the machine is full.
-    fn heap_bytes(&self, _state: &Self::State) -> usize {
-        0
+    /// before the machine is full. The default is derived from the amount of data that the
+    /// state hashes.
+    fn heap_bytes(&self, state: &Self::State) -> usize {
+        // An engine keeps two copies of each state, and collections have spare capacity.
+        3 * hashed_bytes(state).saturating_sub(size_of::<Self::State>())
     }
 
     /// Returns the specification without shortcuts that rely on later calls, for explaining a part

@@ -52,6 +52,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("check/call", &[]),
     ("check/hash", &[]),
     ("check/spec", &["hash"]),
+    ("check/model", &["spec"]),
     ("check/search", &["call", "hash", "spec"]),
     ("check/specs", &["call", "hash", "spec", "search"]),
     ("check/formats", &["call", "spec", "search", "specs"]),

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
+/// A value in EDN, the notation of Clojure.
 #[derive(Clone, PartialEq)]
 pub enum Edn<'a> {
     Nil,
@@ -24,6 +25,7 @@ pub enum Edn<'a> {
     Tagged(&'a str, Box<Edn<'a>>),
 }
 
+/// A syntax error, with its offset in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdnError {
     pub at: usize,
@@ -35,6 +37,7 @@ const DEPTH_MAX: usize = 100;
 /// Limit of the parts of one element. In memory a part is up to 20 times as large as in the file.
 const PARTS_MAX: usize = 2_000_000;
 
+/// A parser that returns the EDN values of a text one at a time.
 pub struct EdnReader<'a> {
     text: &'a str,
     at: usize,

@@ -60,6 +60,11 @@ impl<'p, 'a, S: Spec> CachedSpec<'p, 'a, S> {
         self.heap_bytes + 2 * self.states.len() * size_of::<S::State>() + steps
     }
 
+    /// Estimates the memory that the states so far point to.
+    pub fn heap_bytes(&self) -> usize {
+        self.heap_bytes
+    }
+
     /// Returns all states so far, by number.
     pub fn states(&self) -> &[S::State] {
         &self.states

@@ -19,6 +19,9 @@ use crate::spec::Spec;
 const CONFIGURATIONS_MAX: usize = 6_000_000;
 /// Number of returning calls that may overlap: the bits of [`Slots`].
 const SLOT_COUNT: usize = 128;
+/// Size of new states that counts as one step when a ghost creates them. A ghost that appends to
+/// a list creates longer and longer states, whose cost would otherwise be quadratic in the steps.
+const GHOST_BYTES_PER_STEP: usize = 64;
 
 /// Set of pending calls, by slot.
 type Slots = u128;
@@ -236,8 +239,10 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             if self.is_full() {
                 return;
             }
+            let bytes_before = self.spec_cache.heap_bytes();
             self.follow(key, self.ghosts[ghost], open, slot, false);
-            counter.steps += 1;
+            let new_bytes = self.spec_cache.heap_bytes() - bytes_before;
+            counter.steps += 1 + (new_bytes / GHOST_BYTES_PER_STEP) as u64;
         }
         for at in 0..self.opens.len() {
             if self.is_full() {

@@ -37,17 +37,22 @@ use crate::spec::Spec;
 /// Result of a check. `Unknown` is never a pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
+    /// Some order of the calls explains every result.
     Linearizable,
+    /// No order of the calls explains every result.
     NotLinearizable(Box<Counterexample>),
-    /// The check could not decide, for this reason: there were no calls, or the budget ran out.
+    /// The check could not decide, for this reason: there were no calls, the times of a call are
+    /// invalid, or the budget or the memory ran out.
     Unknown(String),
 }
 
 impl CheckResult {
+    /// Returns whether the history passed, which is false for `Unknown`.
     pub fn is_linearizable(&self) -> bool {
         *self == CheckResult::Linearizable
     }
 
+    /// Returns the counterexample, if the history is not linearizable.
     pub fn violation(&self) -> Option<&Counterexample> {
         match self {
             CheckResult::NotLinearizable(violation) => Some(violation),
@@ -62,8 +67,9 @@ impl CheckResult {
 pub struct Counterexample {
     /// Key of the object, if the history was split by key.
     pub key: Option<String>,
-    /// Call whose return is the first event that no order explains.
+    /// Index of the call whose return is the first event that no order explains.
     pub call: usize,
+    /// The time at which `call` returned.
     pub at: u64,
     /// States that were possible just before that event, at most [`STATES_SHOWN_MAX`]. Empty if
     /// there were too many to list.
@@ -71,8 +77,10 @@ pub struct Counterexample {
     /// Calls that contradict each other, in the order of their invocations, as indexes into the
     /// checked slice. `call` is one of them.
     pub calls: Vec<usize>,
-    /// Whether `calls` contradict each other from any state, not only from the initial one.
+    /// Whether `calls` contradict each other from every state that the search reached, not only
+    /// from the initial one.
     pub from_any_state: bool,
+    /// The violation in one sentence.
     pub reason: String,
 }
 
@@ -88,7 +96,8 @@ impl fmt::Display for Counterexample {
     }
 }
 
-/// Checks the history of one object. The result for no calls is `Unknown`.
+/// Checks the history of one object against a [`Model`](crate::Model) in its initial state, or
+/// against a [`Spec`]. The calls may be in any order. The result for no calls is `Unknown`.
 pub fn check<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], budget: &Budget) -> CheckResult {
     check_with(spec, calls, budget, Engines::Race)
 }
@@ -104,7 +113,8 @@ pub fn check_with<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], budget: &Bud
 
 /// Checks a history of many objects, each by itself, on all threads of the current rayon pool.
 ///
-/// `split` returns the key and call of an item. The earliest violation is returned.
+/// `split` returns the key and call of an item. `spec` receives a key with its calls, and returns
+/// the model of that object. The earliest violation is returned.
 pub fn check_keys<'h, T, K, S, F, M>(history: &'h [T], split: F, spec: M, budget: &Budget) -> CheckResult
 where
     T: Sync,

@@ -4,6 +4,7 @@
 //! depth-first search begins alone, because most histories are linearizable and it explains those
 //! in one pass. After that both run in parallel.
 
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::budget::{Budget, SearchOutcome, StepCounter};
@@ -15,10 +16,14 @@ use super::{CheckResult, Counterexample};
 use crate::call::Call;
 use crate::spec::Spec;
 
+/// The choice of search engines. All choices give the same verdict if they finish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Engines {
+    /// Both engines run, and the first result counts.
     Race,
+    /// The depth-first search, which is fast on linearizable histories.
     DepthFirst,
+    /// The breadth-first search, which is fast on violations.
     Frontier,
 }
 
@@ -32,6 +37,9 @@ pub(super) fn check_object<S: Spec>(
     budget: &Budget,
     engines: Engines,
 ) -> CheckResult {
+    if let Some(why) = calls.iter().copied().find_map(invalid_times) {
+        return CheckResult::Unknown(why);
+    }
     let history = ObjectHistory::new(spec, calls);
     let mut frontier = Frontier::new(spec, &history, spec.initial_states(), &[]);
     let mut counter = StepCounter::new(*budget, None);
@@ -56,6 +64,16 @@ pub(super) fn check_object<S: Spec>(
             CheckResult::NotLinearizable(Box::new(describe(spec, &history, calls, call, known)))
         }
     }
+}
+
+/// Returns the reason if the engines would misread the times of a call.
+fn invalid_times<O: Debug, R>(call: &Call<O, R>) -> Option<String> {
+    let problem = match call.complete? {
+        u64::MAX => "returns at u64::MAX, which is reserved. Use Call::unknown if it never returned",
+        complete if complete < call.invoke => "returns before it is invoked. Use one monotonic clock",
+        _ => return None,
+    };
+    Some(format!("{:?} of process {} at time {} {problem}", call.op, call.process, call.invoke))
 }
 
 fn race<S: Spec>(dfs: &mut Dfs<'_, '_, S>, frontier: &mut Frontier<'_, '_, S>, budget: &Budget) -> SearchOutcome {

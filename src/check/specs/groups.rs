@@ -15,12 +15,14 @@ use crate::hash::hash128;
 use crate::search::{Budget, CheckResult, check_keys};
 use crate::spec::Spec;
 
+/// A call on one of several groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCall {
     pub group: String,
     pub call: Call<GroupOp, GroupRet>,
 }
 
+/// An operation on a group.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum GroupOp {
     Join {
@@ -66,6 +68,7 @@ pub fn check_groups(calls: &[GroupCall], budget: &Budget) -> CheckResult {
     check_keys(calls, |call| (&call.group, &call.call), |_, calls| GroupSpec::of(calls), budget)
 }
 
+/// Specification of a group: a set of members, with a fencing token for each membership.
 #[derive(Clone, Debug)]
 pub struct GroupSpec {
     tokens: KnownTokens,

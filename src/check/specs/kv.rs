@@ -106,6 +106,7 @@ impl Drop for AppendedText {
     }
 }
 
+/// An operation on one key of a key-value store.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum KvOp {
     Get,
@@ -136,6 +137,7 @@ impl fmt::Debug for KvState {
     }
 }
 
+/// Specification of one key of a key-value store, whose text is initially empty.
 #[derive(Clone, Debug, Default)]
 pub struct KvSpec {
     /// Fingerprints of all texts that gets returned, and of all their beginnings.

@@ -14,12 +14,14 @@ use crate::hash::FastHash;
 use crate::search::{Budget, CheckResult, check_keys};
 use crate::spec::Spec;
 
+/// A call on one of several names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameCall {
     pub name: String,
     pub call: Call<NameOp, NameRet>,
 }
 
+/// An operation on a name.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum NameOp {
     /// Registers the name if nobody holds it.
@@ -70,6 +72,7 @@ pub fn check_names(calls: &[NameCall], budget: &Budget) -> CheckResult {
     check_keys(calls, |call| (&call.name, &call.call), |_, calls| NameSpec::of(calls), budget)
 }
 
+/// Specification of a name, which has at most one owner, and a fencing token for every grant.
 #[derive(Clone, Debug)]
 pub struct NameSpec {
     tokens: KnownTokens,
@@ -244,6 +247,11 @@ impl Spec for NameSpec {
                 false
             }
         }
+    }
+
+    fn heap_bytes(&self, _: &NameState) -> usize {
+        // A state shares its strings with the calls.
+        0
     }
 
     fn class(&self, op: &NameOp, ret: Option<&NameRet>) -> Option<u32> {

@@ -40,6 +40,7 @@ impl fmt::Debug for Value {
     }
 }
 
+/// An operation on a register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum RegisterOp {
     Read,
@@ -48,6 +49,7 @@ pub enum RegisterOp {
     Cas(Value, Value),
 }
 
+/// The result of an operation on a register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum RegisterRet {
     Read(Value),
@@ -160,6 +162,11 @@ impl Spec for RegisterSpec {
         }
     }
 
+    fn heap_bytes(&self, _: &RegisterState) -> usize {
+        // A state shares its strings with the calls.
+        0
+    }
+
     fn class(&self, op: &RegisterOp, _: Option<&RegisterRet>) -> Option<u32> {
         match op {
             RegisterOp::Write(value) => (!self.seen.contains(value)).then_some(0),
@@ -253,6 +260,7 @@ impl Spec for MultiRegisterSpec {
     }
 }
 
+/// An operation on a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MutexOp {
     Acquire,
@@ -285,9 +293,5 @@ impl Spec for MutexSpec {
             (Lock::Held, MutexOp::Release) => next.push(Lock::Free),
             (Lock::Held, MutexOp::Acquire) | (Lock::Free, MutexOp::Release) => {}
         }
-    }
-
-    fn is_read_only(&self, _: &MutexOp, _: Option<&()>) -> bool {
-        false
     }
 }

@@ -39,6 +39,7 @@ impl FromStr for InitialValue {
 
 const ZERO: Value = Value::Int(0);
 
+/// The calls of a history file, ready to be checked against a built-in model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JepsenHistory {
     objects: ObjectCalls,
@@ -85,10 +86,12 @@ impl JepsenHistory {
         }
     }
 
+    /// Returns whether the objects are registers, whose initial value can be chosen.
     pub fn has_registers(&self) -> bool {
         matches!(self.objects, ObjectCalls::Register(..) | ObjectCalls::MultiRegister(_))
     }
 
+    /// Checks each key separately. Without `initial`, registers may begin with nil or with 0.
     pub fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
         let as_one = self.check_reading(initial, budget);
         let Some(with_keys) = &self.with_keys else { return as_one };
