@@ -8,9 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use quorate_api::{Action, Condition, LeaseId, Meta, Name, NodeId, Outcome, Page, Query};
-use quorate_server::internals::gossip::{
-    Core, CoreConfig, Effect, Effects, Envelope, GossipFlaws, HybridClock, Now, RankPolicy, Run,
-};
+use quorate_gossip::{Core, CoreConfig, Effect, Effects, Envelope, HybridClock, Now, Run};
 
 /// The same allocator as the program.
 #[global_allocator]
@@ -39,17 +37,10 @@ struct Pair {
 
 fn core(node: NodeId, now: Now) -> Core {
     let config = CoreConfig {
-        run: Run { node, bits: node },
-        peers: vec![3 - node],
-        removed: BTreeSet::new(),
-        is_joining: false,
-        is_open_to_clients: true,
-        policy: RankPolicy::Oldest,
         kept_operations: 200_000,
         kept_bytes: 64 << 20,
-        page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,
         seed: 1,
-        flaws: GossipFlaws::default(),
+        ..CoreConfig::new(Run { node, bits: node }, vec![3 - node])
     };
     let mut core = Core::new(config, HybridClock::default(), now);
     core.start_events();

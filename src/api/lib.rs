@@ -33,6 +33,9 @@
 
 #[doc(hidden)]
 pub mod connection_table;
+#[cfg(feature = "memory")]
+#[doc(hidden)]
+pub mod memory;
 mod model;
 mod wire;
 
@@ -45,7 +48,7 @@ pub use crate::model::ident::{
     Name, NodeId, Owner, Position, RecordId, Revision, Token, portable_json,
 };
 pub use crate::model::lease::{
-    KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN, TokenDigest,
+    KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN, TokenDigest,
 };
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
 pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};

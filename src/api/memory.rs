@@ -1,7 +1,12 @@
-//! The accounts of a table, and the bytes that each of them holds.
+//! The memory accounting that both registries share: the bytes that each account holds in a table
+//! (protocol M2), and the age at which a history drops its items (protocol M1).
+
+use std::collections::VecDeque;
 
 use imbl::OrdMap;
-use quorate_api::CredentialName;
+
+use crate::model::entry::{Entry, Holder};
+use crate::model::ident::{CredentialName, LeaseId, Meta};
 
 /// The party that data is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,10 +68,63 @@ impl TableUsage {
         self.bytes.saturating_sub(self.garbage + self.leases.bytes)
     }
 
-    pub(super) fn of(&self, account: &TableAccount) -> usize {
+    pub fn of(&self, account: &TableAccount) -> usize {
         match account {
             TableAccount::Unleased => self.unleased(),
             TableAccount::Leases(credential) => self.leases.by_credential.get(credential).map_or(0, |it| it.bytes),
         }
+    }
+}
+
+/// A table that can say how much memory its parts take. All sizes are estimates in bytes.
+pub trait SizedTable {
+    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize;
+
+    /// Returns the size of a lease without its entries. The id is none if the table will choose it.
+    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize;
+
+    /// Returns the size of the group that a new entry would create, unless its own size has that.
+    fn new_group_bytes(&self, holder: &Holder) -> usize;
+
+    /// Returns the present entry whose room a write with this holder would take over.
+    fn replaced_entry(&self, holder: &Holder) -> Option<Entry>;
+
+    /// Returns the credential of a lease, which may be none, if the lease is live.
+    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>>;
+}
+
+/// Returns the length of all texts of an entry.
+pub fn text_len(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
+    let holder_len = match holder {
+        Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
+        Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
+    };
+    holder_len + meta.size() + lease.map_or(0, |lease| lease.as_str().len())
+}
+
+/// The age at which the items of a history are dropped, in milliseconds.
+const AGE_MS_MAX: u64 = 120_000;
+/// So much of a history stays at any age: the watchers of a quiet registry can resume after hours.
+pub const AGELESS_BYTES: usize = 1 << 20;
+const MARK_PERIOD_MS: u64 = 1_000;
+
+/// Tells which items of a history are too old, without a time in each item.
+#[derive(Clone, Debug, Default)]
+pub struct HistoryAge {
+    /// Times at least a second apart, each with the number of the history's next item then.
+    marks: VecDeque<(u64, u64)>,
+    first_young: u64,
+}
+
+impl HistoryAge {
+    /// Notes the number of the next item. Returns the number below which all items are too old.
+    pub fn first_young(&mut self, now_ms: u64, next: u64) -> u64 {
+        if self.marks.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + MARK_PERIOD_MS) {
+            self.marks.push_back((now_ms, next));
+        }
+        while let Some((_, next)) = self.marks.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + AGE_MS_MAX) {
+            self.first_young = next;
+        }
+        self.first_young
     }
 }

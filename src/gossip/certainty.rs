@@ -1,7 +1,7 @@
 //! This node's certainty that it knows of the entries that are alive (protocol A15).
 
-use super::clock::Now;
-use super::heartbeats::DOWN_AFTER_MS;
+use crate::clock::Now;
+use crate::heartbeats::DOWN_AFTER_MS;
 
 /// Two of the clients' longest renewal periods: in this time live services are back.
 const UNSURE_FOR_MS: u64 = 10_000;

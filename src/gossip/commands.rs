@@ -8,15 +8,15 @@ use quorate_api::{
     Owner, Refusal, Token, UnixMillis,
 };
 
-use super::contacts::Liveness;
-use super::crdt::entries::{self, GrantSlot, ShownEntry};
-use super::crdt::operation::{
+use crate::contacts::Liveness;
+use crate::crdt::entries::{self, GrantSlot, ShownEntry};
+use crate::crdt::operation::{
     CurrentGrant, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, UnseenGrant,
 };
-use super::crdt::rank::Rank;
-use super::crdt::version_vector::OpId;
-use super::effects::Executed;
-use super::leases::{LeaseHandler, may_act};
+use crate::crdt::rank::Rank;
+use crate::crdt::version_vector::OpId;
+use crate::effects::Executed;
+use crate::leases::{LeaseHandler, may_act};
 
 /// Ends of grants that have not arrived, at most: callers can make tokens up (protocol T7).
 const UNSEEN_MAX: usize = 4_096;

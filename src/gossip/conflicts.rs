@@ -6,12 +6,12 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use quorate_api::{ApToken, Holder, Name, Owner, UnixMillis};
 
-use super::clock::Now;
-use super::contacts::{Liveness, PeerContacts};
-use super::crdt::losses::LossRecords;
-use super::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
-use super::crdt::version_vector::{OpId, Run};
-use super::replica::Replica;
+use crate::clock::Now;
+use crate::contacts::{Liveness, PeerContacts};
+use crate::crdt::losses::LossRecords;
+use crate::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
+use crate::crdt::version_vector::{OpId, Run};
+use crate::replica::Replica;
 
 /// How long a record is kept after it was acknowledged.
 const KEPT_ACKNOWLEDGED_MS: u64 = 3_600_000;

@@ -7,13 +7,13 @@ use quorate_api::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::certainty::Certainty;
-use super::clock::Now;
-use super::crdt::map::ReplicatedMap;
-use super::crdt::version_vector::{Fingerprint, Run, VersionVector};
-use super::effects::{Effect, Effects};
-use super::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
-use super::message::{Heartbeat, Message, Ping, Relay, SideId};
+use crate::certainty::Certainty;
+use crate::clock::Now;
+use crate::crdt::map::ReplicatedMap;
+use crate::crdt::version_vector::{Fingerprint, Run, VersionVector};
+use crate::effects::{Effect, Effects};
+use crate::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
+use crate::message::{Heartbeat, Message, Ping, Relay, SideId};
 
 /// An answer that takes longer is given up. Doubled each time, for slow networks.
 const ANSWER_TIMEOUT_MS: u64 = 500;
@@ -75,14 +75,15 @@ pub struct PeerReport {
     pub at_ms: u64,
 }
 
+/// A node's knowledge of its peers: which of them are alive, and what they have applied.
 pub struct PeerContacts {
     /// This process.
     me: Run,
-    pub peers: BTreeMap<NodeId, Peer>,
+    pub(crate) peers: BTreeMap<NodeId, Peer>,
     /// Nodes that were removed from the cluster for good.
-    pub removed: BTreeSet<NodeId>,
-    pub heartbeats: HeartbeatTable,
-    pub certainty: Certainty,
+    pub(crate) removed: BTreeSet<NodeId>,
+    pub(crate) heartbeats: HeartbeatTable,
+    pub(crate) certainty: Certainty,
     next_ping_ms: u64,
     side_epoch: u64,
     rng: StdRng,
@@ -99,7 +100,7 @@ impl Peer {
 }
 
 impl PeerContacts {
-    pub fn new(me: Run, members: &[NodeId], removed: BTreeSet<NodeId>, seed: u64, now: Now) -> Self {
+    pub(crate) fn new(me: Run, members: &[NodeId], removed: BTreeSet<NodeId>, seed: u64, now: Now) -> Self {
         Self {
             me,
             peers: members.iter().map(|node| (*node, Peer::new(now))).collect(),
@@ -113,7 +114,7 @@ impl PeerContacts {
     }
 
     /// Returns whether the process that runs at a node is alive.
-    pub fn liveness(&self, node: NodeId) -> Liveness {
+    pub(crate) fn liveness(&self, node: NodeId) -> Liveness {
         match self.peers.get(&node) {
             Some(peer) => peer.liveness,
             None if node == self.me.node => Liveness::Alive,
@@ -122,7 +123,7 @@ impl PeerContacts {
     }
 
     /// Returns whether this very process is alive.
-    pub fn liveness_of(&self, run: Run) -> Liveness {
+    pub(crate) fn liveness_of(&self, run: Run) -> Liveness {
         if self.last_run(run.node) == Some(run) { self.liveness(run.node) } else { Liveness::Down }
     }
 
@@ -131,30 +132,40 @@ impl PeerContacts {
     }
 
     /// Returns whether a process is down for good: its node was removed, or runs another one.
-    pub fn has_ended(&self, run: Run) -> bool {
+    pub(crate) fn has_ended(&self, run: Run) -> bool {
         self.removed.contains(&run.node) || self.last_run(run.node).is_some_and(|last| last != run)
     }
 
-    pub fn members(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.peers.iter().filter(|(_, peer)| peer.is_member).map(|(node, peer)| (*node, peer))
     }
 
+    /// Returns the number of members, including this node.
+    pub fn cluster_size(&self) -> usize {
+        self.members().count() + 1
+    }
+
+    /// Returns when the last ping was sent that a peer has responded to directly.
+    pub fn answered_ms(&self, node: NodeId) -> Option<u64> {
+        self.peers.get(&node)?.answered_ms
+    }
+
     /// Returns how many of the other members are in this state.
-    pub fn count(&self, liveness: Liveness) -> usize {
+    pub(crate) fn count(&self, liveness: Liveness) -> usize {
         self.members().filter(|(_, peer)| peer.liveness == liveness).count()
     }
 
     /// Returns whether more than half of all servers are alive, this one included.
-    pub fn has_majority(&self) -> bool {
+    pub(crate) fn has_majority(&self) -> bool {
         2 * (self.count(Liveness::Alive) + 1) > self.members().count() + 1
     }
 
-    pub fn are_all_alive(&self) -> bool {
+    pub(crate) fn are_all_alive(&self) -> bool {
         self.members().all(|(_, peer)| peer.liveness == Liveness::Alive)
     }
 
     /// Returns whether operations are on their way that may end what this node shows or hides.
-    pub fn is_catching_up(&self) -> bool {
+    pub(crate) fn is_catching_up(&self) -> bool {
         self.count(Liveness::CatchingUp) > 0
     }
 
@@ -163,19 +174,19 @@ impl PeerContacts {
         self.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).map(|(node, _)| *node).collect()
     }
 
-    pub fn random_peer_in_reach(&mut self) -> Option<NodeId> {
+    pub(crate) fn random_peer_in_reach(&mut self) -> Option<NodeId> {
         let peers = self.peers_in_reach();
         (!peers.is_empty()).then(|| peers[self.rng.random_range(0..peers.len())])
     }
 
     /// Returns whether this node acts where any one node in reach has to.
-    pub fn is_lowest_in_reach(&self) -> bool {
+    pub(crate) fn is_lowest_in_reach(&self) -> bool {
         self.peers_in_reach().first().is_none_or(|lowest| self.me.node < *lowest)
     }
 
     /// Brings the liveness of each peer up to date with the heartbeats. Returns the peers that have
     /// gone down, come back or restarted.
-    pub fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
+    pub(crate) fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (node, peer) in &mut self.peers {
             let answering = self.heartbeats.answering(*node, now).filter(|_| peer.is_member);
@@ -205,7 +216,7 @@ impl PeerContacts {
     }
 
     /// Brings this node's certainty up to date with its peers.
-    pub fn update_certainty(&mut self, is_serving: bool, now: Now) {
+    pub(crate) fn update_certainty(&mut self, is_serving: bool, now: Now) {
         self.certainty.update(self.has_majority(), is_serving, now);
     }
 
@@ -215,11 +226,11 @@ impl PeerContacts {
     }
 
     /// Notes that a peer has asked for something, and so may be sent anything.
-    pub fn meet(&mut self, node: NodeId) {
+    pub(crate) fn meet(&mut self, node: NodeId) {
         self.side_epoch = self.side_epoch.wrapping_add((self.liveness(node) == Liveness::Down).into());
     }
 
-    pub fn side(&self) -> SideId {
+    pub(crate) fn side(&self) -> SideId {
         let mut hash = Fingerprint::default();
         let nodes = self.peers_in_reach().into_iter().chain([self.me.node]).collect::<BTreeSet<_>>();
         nodes.iter().for_each(|node| hash.add(&node.to_le_bytes()));
@@ -227,7 +238,7 @@ impl PeerContacts {
     }
 
     /// Returns the sides of all nodes in reach, if they have all reported the same nodes.
-    pub fn reported_sides(&self) -> Option<Vec<SideId>> {
+    pub(crate) fn reported_sides(&self) -> Option<Vec<SideId>> {
         let own = self.side();
         let of = |node| Some(self.peers[&node].report.as_ref()?.side).filter(|side| side.nodes == own.nodes);
         self.peers_in_reach().into_iter().map(of).chain([Some(own)]).collect()
@@ -248,7 +259,7 @@ impl PeerContacts {
     }
 
     /// Notes what a peer has applied.
-    pub fn set_applied(&mut self, node: NodeId, version: &VersionVector, effects: &mut Effects) {
+    pub(crate) fn set_applied(&mut self, node: NodeId, version: &VersionVector, effects: &mut Effects) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.applied.merge(version);
             // Runs that nobody but this peer has named must not pile up.
@@ -263,7 +274,7 @@ impl PeerContacts {
 /// Ways to a peer.
 impl PeerContacts {
     /// Returns a message on its way: straight to the peer, or by way of a node that both reach.
-    pub fn post(&self, to: NodeId, message: Message) -> Effect {
+    pub(crate) fn post(&self, to: NodeId, message: Message) -> Effect {
         match self.peers.get(&to).and_then(|peer| peer.via) {
             None => Effect::Send { to, relay: None, message },
             Some(via) => self.post_by(via, to, message),
@@ -276,7 +287,7 @@ impl PeerContacts {
 
     /// Posts a message. If the peer may not hear this node, some others get it to relay as well,
     /// and the answer shows which way is open.
-    pub fn post_by_any_way(&mut self, to: NodeId, message: Message, effects: &mut Effects) {
+    pub(crate) fn post_by_any_way(&mut self, to: NodeId, message: Message, effects: &mut Effects) {
         if self.peers.get(&to).is_some_and(|peer| peer.unanswered > 0) {
             let is_helper = |(node, peer): &(&NodeId, &Peer)| {
                 **node != to && peer.liveness == Liveness::Alive && peer.via.is_none()
@@ -291,26 +302,26 @@ impl PeerContacts {
     }
 
     /// Notes the way that a peer's message took: answers go back the same way.
-    pub fn set_way(&mut self, node: NodeId, via: Option<NodeId>) {
+    pub(crate) fn set_way(&mut self, node: NodeId, via: Option<NodeId>) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.via = via;
         }
     }
 
     /// Returns how long the peer's next answer may take.
-    pub fn answer_timeout_ms(&self, node: NodeId) -> u64 {
+    pub(crate) fn answer_timeout_ms(&self, node: NodeId) -> u64 {
         let unanswered = self.peers.get(&node).map_or(0, |peer| peer.unanswered);
         (ANSWER_TIMEOUT_MS << unanswered.min(3)).min(ANSWER_TIMEOUT_MS_MAX)
     }
 
-    pub fn has_answered(&mut self, node: NodeId) {
+    pub(crate) fn has_answered(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.unanswered = 0;
         }
     }
 
     /// Notes that an answer did not come in time: the peer may only be heard by way of others.
-    pub fn has_not_answered(&mut self, node: NodeId) {
+    pub(crate) fn has_not_answered(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.unanswered += 1;
             peer.via = None;
@@ -321,19 +332,19 @@ impl PeerContacts {
 /// Pings and pongs. They go straight to their receiver, since they find out which links work.
 impl PeerContacts {
     /// Pings all members, if it is time.
-    pub fn ping_all(&mut self, now: Now, effects: &mut Effects) {
+    pub(crate) fn ping_all(&mut self, now: Now, effects: &mut Effects) {
         if now.ms >= self.next_ping_ms {
             self.next_ping_ms = now.ms - now.ms % PING_PERIOD_MS + PING_PERIOD_MS;
             effects.extend(self.members().map(|(node, _)| self.ping(node, now)));
         }
     }
 
-    pub fn ping(&self, to: NodeId, now: Now) -> Effect {
+    pub(crate) fn ping(&self, to: NodeId, now: Now) -> Effect {
         Effect::Send { to, relay: None, message: Message::Ping(Ping { run: self.me.bits, sent_ms: now.ms }) }
     }
 
     /// Answers a ping with this process, and the others that answer or have lease timers.
-    pub fn pong(&self, to: NodeId, ping: Ping, map: &ReplicatedMap, now: Now) -> Effect {
+    pub(crate) fn pong(&self, to: NodeId, ping: Ping, map: &ReplicatedMap, now: Now) -> Effect {
         let others = self.heartbeats.runs().filter_map(|run| {
             let age_ms = self.heartbeats.silence_ms(run, now)?;
             let peer = self.peers.get(&run.node).filter(|peer| peer.run == Some(run));
@@ -348,7 +359,7 @@ impl PeerContacts {
     }
 
     /// Takes a pong in, and with it the way to the peers that only its sender hears.
-    pub fn on_pong(&mut self, from: NodeId, ping: Ping, is_sure: bool, heartbeats: &[Heartbeat], now: Now) {
+    pub(crate) fn on_pong(&mut self, from: NodeId, ping: Ping, is_sure: bool, heartbeats: &[Heartbeat], now: Now) {
         // The ping of this node's former process was timed by another clock.
         if ping.run != self.me.bits || ping.sent_ms > now.ms {
             return;

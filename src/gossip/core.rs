@@ -6,32 +6,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAliveReply, LeaseId, NodeId, PeerState,
-    Provenance, Query, RecordId, Refusal, Revision,
+    Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAlive, KeepAliveReply, LeaseId, NodeId,
+    PeerState, Provenance, Query, RecordId, Refusal, Revision,
 };
 
-use super::clock::{HybridClock, Now};
-use super::commands::CommandHandler;
-use super::conflicts::{RecordRetention, UndecidedNames};
-use super::contacts::{Liveness, Peer, PeerContacts, PeerReport};
-use super::crdt::lease_timers::VIEW_LEN_MAX;
-use super::crdt::map::ReplicatedMap;
-use super::crdt::operation::Operation;
-use super::crdt::queries;
-use super::crdt::rank::RankPolicy;
-use super::crdt::version_vector::{OpId, Run, VersionVector};
-use super::crdt::visibility::Visibility;
-use super::effects::{Effect, Effects, Executed};
-use super::flaws::{FlawInjector, GossipFlaws};
-use super::garbage::GarbageCollector;
-use super::leases::{LeaseHandler, LeaseView, OwnDeadlines};
-use super::message::{Envelope, Message, Relay};
-use super::operation_log::OperationLog;
-use super::replica::Replica;
-use super::revision::{self, EventPosition};
-use super::sync::{Exchange, PullProgress, SyncHandler};
-use super::validate::is_possible;
-use crate::registry::KeepAlive;
+use crate::clock::{HybridClock, Now};
+use crate::commands::CommandHandler;
+use crate::config::CoreConfig;
+use crate::conflicts::{RecordRetention, UndecidedNames};
+use crate::contacts::{Liveness, Peer, PeerContacts, PeerReport};
+use crate::crdt::lease_timers::VIEW_LEN_MAX;
+use crate::crdt::map::ReplicatedMap;
+use crate::crdt::queries;
+use crate::crdt::version_vector::{OpId, Run, VersionVector};
+use crate::crdt::visibility::Visibility;
+use crate::effects::{Effect, Effects, Executed};
+use crate::garbage::GarbageCollector;
+use crate::leases::{LeaseHandler, LeaseView, OwnDeadlines};
+use crate::message::{Envelope, Message, Relay};
+use crate::operation_log::OperationLog;
+use crate::replica::Replica;
+use crate::revision::{self, EventPosition};
+use crate::sync::{Exchange, PullProgress, SyncHandler};
+use crate::validate::is_possible;
 
 /// A new process stops waiting for its peers' state after this long without progress.
 const START_TIMEOUT_MS: u64 = 2_000;
@@ -40,31 +37,13 @@ const START_TIMEOUT_MS_MAX: u64 = 600_000;
 /// After a gap this long, the process assumes that it or its machine was paused.
 const STANDSTILL_MS: u64 = 1_000;
 
-#[derive(Clone, Debug)]
-pub struct CoreConfig {
-    /// This process's run.
-    pub run: Run,
-    pub peers: Vec<NodeId>,
-    /// Nodes that were removed from the cluster for good.
-    pub removed: BTreeSet<NodeId>,
-    /// True if the cluster has yet to accept this node as a member. Until then no peer would
-    /// answer, so the node does not serve.
-    pub is_joining: bool,
-    /// False if clients reach this node only after [`Core::open_to_clients`].
-    pub is_open_to_clients: bool,
-    pub policy: RankPolicy,
-    /// The most operations that are kept for lagging peers.
-    pub kept_operations: usize,
-    /// The most bytes of those operations, and also of the conflict records.
-    pub kept_bytes: usize,
-    /// The approximate size limit of an answer to a pull, in bytes.
-    pub page_bytes: usize,
-    pub seed: u64,
-    pub flaws: GossipFlaws,
-}
-
+/// One node of the registry, as a state machine without I/O.
+///
+/// Call the methods that change the registry inside [`Core::step`], and then carry out the
+/// effects. Methods that only read need no step.
 pub struct Core {
-    flaws: FlawInjector,
+    #[cfg(any(test, feature = "flaws"))]
+    flaws: crate::flaws::FlawInjector,
     replica: Replica,
     contacts: PeerContacts,
     exchange: Exchange,
@@ -96,10 +75,11 @@ struct Startup {
 }
 
 impl Core {
+    /// Creates a node with an empty registry.
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
-        let CoreConfig { run, peers, removed, is_joining, policy, seed, flaws, .. } = config;
-        let flaws = FlawInjector::new(flaws);
-        let visibility = Visibility::new(policy, flaws.tie_break(run.node));
+        let CoreConfig { run, peers, removed, is_joining, policy, seed, .. } = config;
+        let visibility = Visibility::new(policy);
+        flaw!(let visibility = config.flaws.damage_visibility(visibility, run.node));
         let startup = Startup {
             began_ms: (!is_joining).then_some(now.ms),
             progress_ms: 0,
@@ -107,7 +87,8 @@ impl Core {
         };
         let log = OperationLog::new(config.kept_operations, config.kept_bytes);
         Self {
-            flaws,
+            #[cfg(any(test, feature = "flaws"))]
+            flaws: crate::flaws::FlawInjector::new(config.flaws),
             replica: Replica::new(run, visibility, log, clock),
             contacts: PeerContacts::new(run, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
@@ -139,14 +120,14 @@ impl Core {
             self.tick(now, effects);
         }
         let result = work(self, now, effects);
-        self.plant_flaws(now);
+        flaw!(self.damage_state(now));
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
             self.undecided.resolve_changed(&mut self.replica, &self.contacts, now);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
-        self.plant_flaws(now);
+        flaw!(self.damage_state(now));
         self.replica.events.finish_step(&mut self.replica.map);
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
@@ -196,21 +177,11 @@ impl Core {
         }
     }
 
-    fn plant_flaws(&mut self, now: Now) {
-        let Self { replica, contacts, exchange, undecided, flaws, .. } = self;
-        flaws.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
-    }
-
-    fn damage_message(&mut self, from: NodeId, via: Option<NodeId>, message: &mut Message, now: Now) -> bool {
-        let Self { replica, contacts, exchange, flaws, .. } = self;
-        flaws.damage_message(from, via, message, SyncHandler { replica, contacts, exchange, now })
-    }
-
     fn sync(&mut self, now: Now) -> SyncHandler<'_> {
         SyncHandler { replica: &mut self.replica, contacts: &mut self.contacts, exchange: &mut self.exchange, now }
     }
 
-    pub fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
+    pub(crate) fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
         LeaseHandler { replica: &mut self.replica, contacts: &mut self.contacts, own: &mut self.leases, now }
     }
 }
@@ -230,11 +201,23 @@ impl Core {
     /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive, now: Now) -> Vec<Result<KeepAliveReply, Refusal>> {
         let replies = self.lease_handler(now).keep_alive(keep);
-        replies.into_iter().map(|reply| Ok(self.flaws.damage_reply(reply?))).collect()
+        flaw!(let replies = self.flaws.damage_replies(replies));
+        replies
+    }
+
+    /// Removes some entries of an expired lease before its id is reused. Returns whether there may
+    /// be more.
+    pub fn clear_lease(&mut self, lease: &LeaseId, by: Option<&CredentialName>, now: Now) -> bool {
+        self.lease_handler(now).clear_for_reuse(lease, by)
+    }
+
+    /// Returns whether a request that needs this lease can stop waiting to learn of it.
+    pub fn is_lease_decided(&self, lease: &LeaseId) -> bool {
+        self.leases().is_decided(lease)
     }
 
     /// Returns this node's view of leases.
-    pub fn leases(&self) -> LeaseView<'_> {
+    pub(crate) fn leases(&self) -> LeaseView<'_> {
         LeaseView { replica: &self.replica, contacts: &self.contacts, own: &self.leases }
     }
 
@@ -262,6 +245,7 @@ impl Core {
         }
     }
 
+    /// Returns the conflict records after the one with this id, the oldest first.
     pub fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Vec<ConflictRecord> {
         let after = after.and_then(|id| OpId::parse(id.as_str()));
         self.replica.map.records.after(after).take(limit).map(|record| record.shown()).collect()
@@ -300,6 +284,7 @@ impl Core {
         self.contacts.members().map(|(node, peer)| (node, state(peer))).collect()
     }
 
+    /// Returns the size of the registry, and a digest that is equal on nodes that have converged.
     pub fn status(&self, now: Now) -> ApStatus {
         let map = &self.replica.map;
         let totals = map.grants.totals();
@@ -314,6 +299,7 @@ impl Core {
         }
     }
 
+    /// Returns whether this node has finished starting. Do not pass it requests before that.
     pub fn is_serving(&self) -> bool {
         self.startup.is_over
     }
@@ -335,7 +321,8 @@ impl Core {
     }
 
     /// Returns an operation that was applied here, if it is kept.
-    pub fn kept_operation(&self, id: OpId) -> Option<&Operation> {
+    #[cfg(test)]
+    pub(crate) fn kept_operation(&self, id: OpId) -> Option<&crate::crdt::operation::Operation> {
         self.replica.log.get(id)
     }
 
@@ -367,8 +354,11 @@ impl Core {
         self.replica.map.grants.change_log.is_watched()
     }
 
+    /// Returns the events since the last call. See [`Core::start_events`].
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
-        self.replica.events.take().into_iter().map(|event| self.flaws.damage_event(event)).collect()
+        let events = self.replica.events.take();
+        flaw!(let events = self.flaws.damage_events(events));
+        events
     }
 
     /// Returns the position of a watcher that has got all events.
@@ -409,10 +399,18 @@ impl Core {
     }
 
     /// Handles one message. `via` is the node that relayed it.
-    pub fn handle(&mut self, from: NodeId, via: Option<NodeId>, mut message: Message, now: Now, effects: &mut Effects) {
-        if !self.is_plausible(from, &message) || !self.damage_message(from, via, &mut message, now) {
+    pub(crate) fn handle(
+        &mut self,
+        from: NodeId,
+        via: Option<NodeId>,
+        message: Message,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        if !self.is_plausible(from, &message) {
             return;
         }
+        flaw!(let Some(message) = self.damage_message(from, via, message, now) else { return });
         // Pings go to peers that are down too, and bring nothing that a partition would keep apart.
         if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
             self.contacts.meet(from);
@@ -442,7 +440,7 @@ impl Core {
                 let report = PeerReport { version, side, at_ms: now.ms };
                 self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
             }
-            Message::GreetingOfNextVersion(_) => tracing::debug!(peer = from, "a message of the next version has come"),
+            Message::GreetingOfNextVersion => tracing::debug!(peer = from, "a message of the next version has come"),
             Message::Compare { hash } => self.sync(now).on_compare(from, hash, effects),
             Message::Vector { version, answer } => self.sync(now).on_vector(from, version, answer, effects),
             Message::Pull { id, version, part } => self.sync(now).on_pull(from, id, version, part, effects),
@@ -564,5 +562,20 @@ impl Core {
     fn end_startup_once_asked(&mut self) {
         let all_asked = self.contacts.peers.values().all(|peer| peer.was_asked || !peer.is_member);
         self.startup.is_over |= self.startup.began_ms.is_some() && all_asked;
+    }
+}
+
+/// Lends the core's private parts to the injected bugs.
+#[cfg(any(test, feature = "flaws"))]
+impl Core {
+    fn damage_state(&mut self, now: Now) {
+        let Self { replica, contacts, exchange, undecided, flaws, .. } = self;
+        flaws.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
+    }
+
+    fn damage_message(&mut self, from: NodeId, via: Option<NodeId>, mut message: Message, now: Now) -> Option<Message> {
+        let Self { replica, contacts, exchange, flaws, .. } = self;
+        let sync = SyncHandler { replica, contacts, exchange, now };
+        flaws.damage_message(from, via, &mut message, sync).then_some(message)
     }
 }

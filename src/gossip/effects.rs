@@ -2,8 +2,8 @@
 
 use quorate_api::{NodeId, Outcome, Refusal};
 
-use super::crdt::version_vector::{OpId, VersionVector};
-use super::message::{Message, Relay};
+use crate::crdt::version_vector::{OpId, VersionVector};
+use crate::message::{Message, Relay};
 
 /// The outcome of a command. A node that has applied the operation knows of it too.
 #[derive(Clone, Debug, PartialEq)]
@@ -21,6 +21,7 @@ impl From<Refusal> for Executed {
 /// To be carried out in order, by the runtime or by a simulation.
 pub type Effects = Vec<Effect>;
 
+/// Something that the core asks its runtime to do.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Send a message to the node at the other end of a connection, which may have to relay it.

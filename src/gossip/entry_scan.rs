@@ -8,9 +8,10 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use quorate_api::{Change, ChangeSet, Entry, Filter, Group, Name};
 
-use super::crdt::entries::GrantSlot;
-use super::crdt::grants::GrantTable;
-use super::crdt::operation::GrantKey;
+use crate::crdt::entries::GrantSlot;
+use crate::crdt::grants::GrantTable;
+use crate::crdt::map::ReplicatedMap;
+use crate::crdt::operation::GrantKey;
 
 /// Keys that are looked at while nobody can write, at most.
 const LOOK_LEN_MAX: usize = 1_000;
@@ -27,6 +28,7 @@ struct KeyRange {
     pages: Vec<(Option<GrantKey>, u64)>,
 }
 
+/// A scan that pages through the entries at the beginning of a watch, while they keep changing.
 pub struct EntryScan {
     /// In order, and none within another.
     ranges: Vec<KeyRange>,
@@ -48,11 +50,11 @@ impl EntryScan {
 
     /// Returns the next page, which may be empty; none at the end. `next` is the number of the next
     /// event.
-    pub fn page(&mut self, grants: &GrantTable, next: u64) -> Option<Vec<Entry>> {
+    pub fn page(&mut self, map: &ReplicatedMap, next: u64) -> Option<Vec<Entry>> {
         let range = self.ranges.get_mut(self.at)?;
         let after = range.pages.last().and_then(|(last, _)| last.clone());
         let (mut entries, mut bytes, mut last) = (Vec::new(), 0, None);
-        for (looked, (key, slot)) in range.slots(grants, after).enumerate() {
+        for (looked, (key, slot)) in range.slots(&map.grants, after).enumerate() {
             // Not what a lookup shows, which may be ahead of the events.
             if let Some(entry) = slot.counted_entry() {
                 bytes += entry.meta.size();

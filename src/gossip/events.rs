@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 
 use quorate_api::{Change, ChangeSet, EndReason, Entry, Holder, Token};
 
-use super::crdt::change_log::ChangeLog;
-use super::crdt::entries::{self, GrantSlot};
-use super::crdt::lease_timers::LeaseState;
-use super::crdt::map::ReplicatedMap;
-use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
-use super::crdt::version_vector::OpId;
+use crate::crdt::change_log::ChangeLog;
+use crate::crdt::entries::{self, GrantSlot};
+use crate::crdt::lease_timers::LeaseState;
+use crate::crdt::map::ReplicatedMap;
+use crate::crdt::operation::{Operation, RemoveReason, TimerEnd};
+use crate::crdt::version_vector::OpId;
 
 /// Keys in one event, at most: a page of a state or a lease can change thousands.
 const KEYS_MAX: usize = 100;

@@ -1,21 +1,23 @@
-//! Planted flaws: mistakes that the simulation and the referee have to find.
+//! Injected bugs, which the simulation and the referee have to detect. Only test builds have them.
 //!
-//! The protocol knows none of them. The core passes messages, its state and its answers through the
-//! functions here, which damage them.
+//! The protocol knows none of them. At each `flaw!`, the core passes a message, its state or its
+//! responses through a function here, which damages them.
 
 use std::collections::BTreeSet;
 
-use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Token};
+use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Refusal, Token};
 
-use super::conflicts::UndecidedNames;
-use super::contacts::Liveness;
-use super::crdt::entries::GrantSlot;
-use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
-use super::crdt::version_vector::VersionVector;
-use super::crdt::visibility::TieBreak;
-use super::message::{Message, OperationsPage};
-use super::sync::SyncHandler;
+use crate::conflicts::UndecidedNames;
+use crate::contacts::Liveness;
+use crate::crdt::entries::GrantSlot;
+use crate::crdt::flaws::RankFlaw;
+use crate::crdt::operation::{Operation, RemoveReason, TimerEnd};
+use crate::crdt::version_vector::VersionVector;
+use crate::crdt::visibility::Visibility;
+use crate::message::{Message, OperationsPage};
+use crate::sync::SyncHandler;
 
+/// The bugs to inject into a node. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GossipFlaws {
     /// No loser of a conflict is withdrawn: each node shows the owner that it heard of first.
@@ -149,28 +151,41 @@ impl FlawInjector {
         }
     }
 
-    pub fn damage_reply(&self, mut reply: KeepAliveReply) -> KeepAliveReply {
-        if self.flaws.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
-            reply.unconfirmed.clear();
+    pub fn damage_replies(
+        &self,
+        mut replies: Vec<Result<KeepAliveReply, Refusal>>,
+    ) -> Vec<Result<KeepAliveReply, Refusal>> {
+        for reply in replies.iter_mut().flatten() {
+            if self.flaws.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
+                reply.unconfirmed.clear();
+            }
+            if self.flaws.mute_losers {
+                reply.lost.clear();
+            }
         }
-        if self.flaws.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
+        replies
     }
 
-    pub fn damage_event(&mut self, mut event: ChangeSet) -> ChangeSet {
-        event.changes.retain(|change| match change {
-            Change::Conflict { .. } => !self.flaws.forget_records,
-            Change::Left { entry, .. } => !self.flaws.leaves_once || self.left.insert(entry.token),
-            _ => true,
-        });
-        event
-    }
-
-    /// Returns how this node picks one of several owners.
-    pub fn tie_break(&self, me: NodeId) -> TieBreak {
-        match (self.flaws.never_resolve, self.flaws.remote_wins) {
-            (true, _) => TieBreak::FirstCome,
-            (false, true) => TieBreak::Remote(me),
-            (false, false) => TieBreak::Rank,
+    pub fn damage_events(&mut self, mut events: Vec<ChangeSet>) -> Vec<ChangeSet> {
+        for event in &mut events {
+            event.changes.retain(|change| match change {
+                Change::Conflict { .. } => !self.flaws.forget_records,
+                Change::Left { entry, .. } => !self.flaws.leaves_once || self.left.insert(entry.token),
+                _ => true,
+            });
         }
+        events
+    }
+}
+
+impl GossipFlaws {
+    /// Changes how this node picks one of several owners.
+    pub(crate) fn damage_visibility(&self, mut visibility: Visibility, me: NodeId) -> Visibility {
+        visibility.flaw = match (self.never_resolve, self.remote_wins) {
+            (true, _) => Some(RankFlaw::FirstCome),
+            (false, true) => Some(RankFlaw::Remote(me)),
+            (false, false) => None,
+        };
+        visibility
     }
 }

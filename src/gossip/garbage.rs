@@ -8,13 +8,13 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use quorate_api::{LeaseId, NodeId};
 
-use super::clock::Now;
-use super::contacts::{Liveness, PeerContacts};
-use super::crdt::operation::{Operation, RemoveReason};
-use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, VersionVector};
-use super::effects::{Effect, Effects};
-use super::message::SideId;
-use super::replica::{REMOVE_LEN_MAX, Replica};
+use crate::clock::Now;
+use crate::contacts::{Liveness, PeerContacts};
+use crate::crdt::operation::{Operation, RemoveReason};
+use crate::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, VersionVector};
+use crate::effects::{Effect, Effects};
+use crate::message::SideId;
+use crate::replica::{REMOVE_LEN_MAX, Replica};
 
 /// How often garbage is looked for, and peers are asked what they have applied.
 const PERIOD_MS: u64 = 500;

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 
-use super::clock::Now;
-use super::crdt::version_vector::{Run, VersionVector};
-use super::message::Heartbeat;
+use crate::clock::Now;
+use crate::crdt::version_vector::{Run, VersionVector};
+use crate::message::Heartbeat;
 
 /// How often each member is pinged.
 pub const PING_PERIOD_MS: u64 = 200;

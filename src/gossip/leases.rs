@@ -8,20 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome,
-    Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
+    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus,
+    Outcome, Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
 };
 
-use super::clock::Now;
-use super::contacts::{Liveness, PeerContacts};
-use super::crdt::entries::{self, ShownEntry};
-use super::crdt::lease_timers::{LeaseState, LeaseTimer};
-use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
-use super::crdt::version_vector::{OpId, Run};
-use super::effects::Executed;
-use super::heartbeats::SILENCE_EXTRA_MS;
-use super::replica::{REMOVE_LEN_MAX, Replica};
-use crate::registry::KeepAlive;
+use crate::clock::Now;
+use crate::contacts::{Liveness, PeerContacts};
+use crate::crdt::entries::{self, ShownEntry};
+use crate::crdt::lease_timers::{LeaseState, LeaseTimer};
+use crate::crdt::operation::{Operation, RemoveReason, TimerEnd};
+use crate::crdt::version_vector::{OpId, Run};
+use crate::effects::Executed;
+use crate::heartbeats::SILENCE_EXTRA_MS;
+use crate::replica::{REMOVE_LEN_MAX, Replica};
 
 /// The maximum number of timers that one operation ends.
 const END_LEN_MAX: usize = 500;
@@ -43,6 +42,7 @@ pub struct OwnDeadlines {
 
 impl OwnDeadlines {
     /// Returns how many deadlines are kept.
+    #[cfg(test)]
     pub fn count(&self) -> usize {
         self.due.len()
     }

@@ -1,12 +1,11 @@
 //! Messages between nodes, in postcard. The handshake has chosen the protocol version.
 
 use quorate_api::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
-use super::crdt::operation::Operation;
-use super::crdt::state::{MapDelta, StateKey};
-use super::crdt::version_vector::{OpId, Run, VersionVector};
-use crate::net::identity::NextVersion;
+use crate::crdt::operation::Operation;
+use crate::crdt::state::{MapDelta, StateKey};
+use crate::crdt::version_vector::{OpId, Run, VersionVector};
 
 /// The texts of one message's operations, or of a page of a state, in bytes, at most.
 pub const BATCH_BYTES_MAX: usize = 128 << 10;
@@ -26,6 +25,7 @@ pub struct Relay {
     pub to: NodeId,
 }
 
+/// A message between two nodes. A transport only has to carry it in an [`Envelope`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
     /// Asks whether the receiver is alive, and whom it hears.
@@ -73,7 +73,14 @@ pub enum Message {
     Operations(OperationsPage),
     State(StatePage),
     /// Begins each connection of the next version, which only test builds have.
-    GreetingOfNextVersion(NextVersion),
+    #[serde(deserialize_with = "only_in_test_builds")]
+    GreetingOfNextVersion,
+}
+
+/// Rejects a message of the next version, as a release that predates the message would.
+fn only_in_test_builds<'de, D: Deserializer<'de>>(_: D) -> Result<(), D::Error> {
+    let is_test_build = cfg!(any(test, feature = "flaws"));
+    if is_test_build { Ok(()) } else { Err(de::Error::custom("this release has no next version")) }
 }
 
 /// A node's side of a partition. While it stays the same, the node sends nothing to other sides.
@@ -150,6 +157,7 @@ pub enum Channel {
 }
 
 impl Message {
+    /// Returns the connection that should carry this message.
     pub fn channel(&self) -> Channel {
         match self {
             Message::Push { .. }
@@ -163,7 +171,7 @@ impl Message {
             | Message::Pull { .. }
             | Message::Operations(_)
             | Message::State(_)
-            | Message::GreetingOfNextVersion(_) => Channel::Sync,
+            | Message::GreetingOfNextVersion => Channel::Sync,
         }
     }
 
@@ -174,6 +182,7 @@ impl Message {
 }
 
 impl Envelope {
+    /// Encodes the message. The format is frozen, so that different releases can talk.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("a message always encodes")
     }

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::crdt::operation::Operation;
-use super::crdt::version_vector::{OpId, Run, VersionVector};
-use crate::budget::{AGELESS_BYTES, HistoryAge};
+use quorate_api::memory::{AGELESS_BYTES, HistoryAge};
+
+use crate::crdt::operation::Operation;
+use crate::crdt::version_vector::{OpId, Run, VersionVector};
 
 /// About how many bytes an operation takes in memory beside its texts.
 const OPERATION_BYTES: usize = 300;
@@ -171,9 +172,9 @@ impl EarlyOperations {
 
 #[cfg(test)]
 mod tests {
-    use super::super::crdt::operation::MetaChange;
-    use super::super::crdt::version_vector::Stamp;
     use super::*;
+    use crate::crdt::operation::MetaChange;
+    use crate::crdt::version_vector::Stamp;
 
     #[test]
     fn the_log_is_bounded_by_bytes_and_keeps_nothing_of_an_old_run() {

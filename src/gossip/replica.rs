@@ -1,14 +1,14 @@
 //! This node's copy of the replicated state: applies operations, keeps the latest ones for peers,
 //! and has events made after each.
 
-use super::clock::{HybridClock, Now};
-use super::crdt::map::{ApplyResult, ReplicatedMap};
-use super::crdt::operation::{Operation, RemoveReason};
-use super::crdt::state::MapDelta;
-use super::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
-use super::crdt::visibility::Visibility;
-use super::events::EventQueue;
-use super::operation_log::{EarlyOperations, OperationLog};
+use crate::clock::{HybridClock, Now};
+use crate::crdt::map::{ApplyResult, ReplicatedMap};
+use crate::crdt::operation::{Operation, RemoveReason};
+use crate::crdt::state::MapDelta;
+use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::visibility::Visibility;
+use crate::events::EventQueue;
+use crate::operation_log::{EarlyOperations, OperationLog};
 
 /// Grants that one operation removes, at most.
 pub const REMOVE_LEN_MAX: usize = 500;

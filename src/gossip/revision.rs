@@ -11,9 +11,9 @@ use std::fmt::Write;
 
 use quorate_api::{Mode, Revision, Token};
 
-use super::crdt::entries;
-use super::crdt::map::ReplicatedMap;
-use super::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::entries;
+use crate::crdt::map::ReplicatedMap;
+use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
 /// The longest version vector in a revision: a longer header does not pass every proxy.
 const TEXT_LEN_MAX: usize = 8 * 1024;

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_api::NodeId;
 
-use super::clock::Now;
-use super::contacts::{Liveness, Peer, PeerContacts};
-use super::crdt::operation::Operation;
-use super::crdt::state::MapDelta;
-use super::crdt::version_vector::{OpId, VersionVector};
-use super::effects::{Effect, Effects};
-use super::message::{BATCH_BYTES_MAX, Message, OperationsPage, PullPart, StatePage};
-use super::replica::Replica;
+use crate::clock::Now;
+use crate::contacts::{Liveness, Peer, PeerContacts};
+use crate::crdt::operation::Operation;
+use crate::crdt::state::MapDelta;
+use crate::crdt::version_vector::{OpId, VersionVector};
+use crate::effects::{Effect, Effects};
+use crate::message::{BATCH_BYTES_MAX, Message, OperationsPage, PullPart, StatePage};
+use crate::replica::Replica;
 
 /// A longer backlog is not pushed. The peer pulls it anyway when contact returns.
 const RESUME_MAX: u64 = 1_000;
@@ -49,6 +49,7 @@ impl Exchange {
         Self { page_bytes, ..Self::default() }
     }
 
+    #[cfg(any(test, feature = "flaws"))]
     pub fn pull_id(&self) -> Option<u64> {
         self.pull.as_ref().map(|pull| pull.id)
     }

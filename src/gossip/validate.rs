@@ -3,11 +3,11 @@
 
 use quorate_api::TTL_MS_MAX;
 
-use super::crdt::lease_timers::LeaseTimer;
-use super::crdt::operation::Operation;
-use super::crdt::state::MapDelta;
-use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
-use super::message::{Message, OperationsPage, PullPart};
+use crate::crdt::lease_timers::LeaseTimer;
+use crate::crdt::operation::Operation;
+use crate::crdt::state::MapDelta;
+use crate::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
+use crate::message::{Message, OperationsPage, PullPart};
 
 /// No run makes so many operations: there is always a next number.
 const NUMBER_MAX: u64 = 1 << 62;
@@ -27,7 +27,7 @@ pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
         Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => vector(version),
         Message::Operations(OperationsPage { version, operations, .. }) => vector(version) && all(operations),
         Message::State(page) => is_consistent(&page.delta, me, last),
-        Message::GreetingOfNextVersion(_) => true,
+        Message::GreetingOfNextVersion => true,
         Message::Ping(_) | Message::Pong { .. } | Message::AskApplied { .. } | Message::Compare { .. } => true,
     }
 }

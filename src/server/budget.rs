@@ -1,6 +1,5 @@
-//! A node's memory budget, its shares, and the age at which histories end (protocol M1).
+//! A node's memory budget and its shares (protocol M1).
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -137,33 +136,6 @@ pub struct MemoryUsed {
     pub table: usize,
     pub events: usize,
     pub log: usize,
-}
-
-/// The age at which the items of a history are dropped, in milliseconds.
-const AGE_MS_MAX: u64 = 120_000;
-/// So much of a history stays at any age: the watchers of a quiet registry can resume after hours.
-pub const AGELESS_BYTES: usize = MIB;
-const MARK_PERIOD_MS: u64 = 1_000;
-
-/// Tells which items of a history are too old, without a time in each item.
-#[derive(Clone, Debug, Default)]
-pub struct HistoryAge {
-    /// Times at least a second apart, each with the number of the history's next item then.
-    marks: VecDeque<(u64, u64)>,
-    first_young: u64,
-}
-
-impl HistoryAge {
-    /// Notes the number of the next item. Returns the number below which all items are too old.
-    pub fn first_young(&mut self, now_ms: u64, next: u64) -> u64 {
-        if self.marks.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + MARK_PERIOD_MS) {
-            self.marks.push_back((now_ms, next));
-        }
-        while let Some((_, next)) = self.marks.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + AGE_MS_MAX) {
-            self.first_young = next;
-        }
-        self.first_young
-    }
 }
 
 #[cfg(test)]

@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_api::memory::{AGELESS_BYTES, HistoryAge};
 use quorate_api::{Change, ChangeSet, Filter, Name, Position, Subject, WatchEvent, WatchMessage, event};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use crate::budget::{AGELESS_BYTES, HistoryAge};
 use crate::registry::{EncodedMessage, WatchItem};
 
 /// The history of events. Clones share it.

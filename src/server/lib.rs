@@ -88,25 +88,9 @@ pub mod internals {
     }
 
     pub mod gossip {
-        pub use crate::gossip::contacts::Liveness;
-        pub use crate::gossip::core::{Core, CoreConfig};
-        pub use crate::gossip::crdt::lease_timers::{LeaseState, LeaseTimer};
-        pub use crate::gossip::crdt::losses::{EarlyAck, LossRecord, LossRecords, RECORDS_MAX};
-        pub use crate::gossip::crdt::map::{ApplyResult, ReplicatedMap};
-        pub use crate::gossip::crdt::operation::{
-            Defeat, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
-        };
-        pub use crate::gossip::crdt::rank::{Rank, RankPolicy};
-        pub use crate::gossip::crdt::state::{MapDelta, StateKey};
-        pub use crate::gossip::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
-        pub use crate::gossip::crdt::visibility::Visibility;
-        pub use crate::gossip::effects::{Effect, Effects};
-        pub use crate::gossip::flaws::{GossipFlaws, LeaseFlaw};
-        pub use crate::gossip::message::{
-            BATCH_BYTES_MAX, Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
-        };
-        pub use crate::gossip::replica::Replica;
-        pub use crate::gossip::{GossipConfig, GossipNode, HybridClock, Now, start};
+        #[cfg(feature = "flaws")]
+        pub use crate::gossip::GossipFlaws;
+        pub use crate::gossip::{GossipConfig, GossipNode, start};
     }
 
     pub mod http {

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Name,
-    Outcome, Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, Meta, Mode, Name, Outcome,
+    Position, Query, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -71,25 +72,6 @@ pub struct HistoryCheck {
     pub position: Position,
     /// True if the history has every event between the two positions, and none of them is wanted.
     pub is_unchanged: bool,
-}
-
-/// Leases to keep alive.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeepAlive {
-    pub leases: Vec<LeaseId>,
-    /// Tokens that the caller believes the first lease to hold.
-    pub tokens: Vec<Token>,
-    /// `ap`: conflict records that the client has seen, and that need not be sent again.
-    pub seen: Vec<RecordId>,
-    /// The caller. None: a caller who may keep any lease alive.
-    pub by: Option<CredentialName>,
-}
-
-impl KeepAlive {
-    /// Returns each lease with the tokens to check for it.
-    pub fn each(&self) -> impl Iterator<Item = (&LeaseId, &[Token])> {
-        self.leases.iter().enumerate().map(|(at, lease)| (lease, if at == 0 { &self.tokens[..] } else { &[] }))
-    }
 }
 
 /// A function that returns the bytes which a stream keeps alive because its reader lags.

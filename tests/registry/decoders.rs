@@ -1,63 +1,25 @@
 //! No decoder trusts a length field: its allocations are bounded by the bytes actually received
 //! (protocol T2).
 
-use std::alloc::{GlobalAlloc, Layout};
-use std::cell::Cell;
 use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use mimalloc::MiMalloc;
 use quorate_api::{Action, Command, Condition, LeaseId, Meta, UnixMillis};
-use quorate_server::internals::gossip::Envelope;
+use quorate_gossip::Envelope;
 use quorate_server::internals::net::{FRAME_LEN_MAX, read_frame};
-use quorate_server::internals::raft::{Events, Proposal, SmallRequest, Step, Table, Vote, rpc};
+use quorate_server::internals::raft::{Events, PROTOCOL_VERSION, Proposal, SmallRequest, Step, Table, Vote, rpc};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-/// An allocator that records the largest allocation of each thread.
-struct Recording;
-
-thread_local! {
-    static LARGEST: Cell<usize> = const { Cell::new(0) };
-}
-
-fn note(size: usize) {
-    let _ = LARGEST.try_with(|largest| largest.set(largest.get().max(size)));
-}
-
-// SAFETY: the program's allocator does all the work, and a thread-local integer cell does not
-// allocate.
-unsafe impl GlobalAlloc for Recording {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        note(layout.size());
-        // SAFETY: as the caller promised.
-        unsafe { MiMalloc.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        // SAFETY: as the caller promised.
-        unsafe { MiMalloc.dealloc(at, layout) }
-    }
-
-    unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        note(size);
-        // SAFETY: as the caller promised.
-        unsafe { MiMalloc.realloc(at, layout, size) }
-    }
-}
+use test_support::allocations::{LARGEST, Recording, largest_allocation};
+use test_support::golden::Golden;
 
 #[global_allocator]
-static ALLOCATOR: Recording = Recording;
+static ALLOCATOR: Recording<MiMalloc> = Recording(MiMalloc);
 
 /// The most that serde and the maps allocate ahead, whatever the claimed length: about a megabyte.
 const AHEAD_MAX: usize = 2 << 20;
 /// The largest ratio of an element's size in memory to its size in the message.
 const GROWTH_MAX: usize = 64;
-
-/// Runs a function, and returns its result and its largest allocation.
-pub fn largest_allocation<T>(run: impl FnOnce() -> T) -> (T, usize) {
-    LARGEST.set(0);
-    (run(), LARGEST.get())
-}
 
 /// Decodes damaged and invented messages, and returns the first allocation that is too large.
 fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
@@ -98,7 +60,7 @@ fn commands(count: usize) -> Vec<Command> {
 }
 
 fn gossip() -> Vec<Vec<u8>> {
-    crate::gossip::formats::messages().into_iter().map(|(_, message)| message.straight().encode()).collect()
+    Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION).samples("Message::")
 }
 
 #[test]

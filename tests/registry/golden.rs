@@ -1,125 +1,12 @@
-//! Files of golden bytes: one line for each case, with its label and its bytes in hexadecimal.
-//!
-//! A file's name has the version of its format, and no test overwrites a file. So bytes cannot
-//! change unless the version is raised.
+//! Checks the golden files themselves, and the helper that compares them.
 
-use std::fmt::{Debug, Display, Write};
 use std::fs;
-use std::path::PathBuf;
 
-use data_encoding::HEXLOWER;
 use quorate_server::internals::raft::PROTOCOL_VERSION;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use test_support::root;
 
-pub(super) use test_support::{text, variants};
-
-/// A byte that repeats at least this often is written once, with its count: `07*70000`.
-const RUN_LEN_MIN: usize = 32;
-
-/// The golden bytes of one format, and what this program makes of the same cases.
-pub struct Golden {
-    path: PathBuf,
-    /// The constant that has the format's version.
-    constant: &'static str,
-    lines: String,
-    /// Cases whose golden bytes were decoded to another value.
-    misread: Vec<String>,
-}
-
-impl Golden {
-    /// Opens the file of a format such as `cp/step`.
-    pub fn new(format: &str, constant: &'static str, version: impl Display) -> Self {
-        let path = root().join(format!("tests/golden/{format}-{version}.txt"));
-        Self { path, constant, lines: String::new(), misread: Vec::new() }
-    }
-
-    /// Adds the bytes that this program has written. Returns the golden ones, for decoding.
-    pub fn bytes(&mut self, label: &str, written: &[u8]) -> Vec<u8> {
-        let prefix = format!("{label}: ");
-        assert!(!self.lines.lines().any(|line| line.starts_with(&prefix)), "two cases are called {label}");
-        writeln!(self.lines, "{prefix}{}", to_hex(written)).unwrap();
-        let golden = fs::read_to_string(&self.path).unwrap_or_default();
-        // `check` fails for a case that the file lacks.
-        golden.lines().find_map(|line| line.strip_prefix(&prefix)).map_or_else(|| written.to_vec(), from_hex)
-    }
-
-    /// Encodes each value, and decodes its golden bytes. Values are compared as they are printed,
-    /// since some of openraft's have no `==`.
-    pub fn values<T: Debug>(
-        &mut self,
-        cases: impl IntoIterator<Item = (&'static str, T)>,
-        encode: impl Fn(&T) -> Vec<u8>,
-        decode: impl Fn(&[u8]) -> Option<T>,
-    ) {
-        for (label, value) in cases {
-            let read = decode(&self.bytes(label, &encode(&value)));
-            if format!("{read:?}") != format!("{:?}", Some(value)) {
-                self.misread.push(format!("{label} is read as {read:?}"));
-            }
-        }
-    }
-
-    /// Adds values that are parts of steps, messages or snapshots, encoded as they are there.
-    pub fn parts<T: Debug + Serialize + DeserializeOwned>(&mut self, cases: Vec<(&'static str, T)>) {
-        self.values(cases, |value| postcard::to_stdvec(value).unwrap(), |bytes| postcard::from_bytes(bytes).ok());
-    }
-
-    /// Compares all cases with the golden file.
-    pub fn check(&self) {
-        let golden = String::from_utf8(self.file("txt", self.lines.as_bytes())).unwrap();
-        let only_in = |one: &str, other: &str, sign: char| {
-            let lines = one.lines().filter(|line| !other.lines().any(|known| known == *line));
-            lines.map(|line| format!("{sign} {line}\n")).collect::<String>()
-        };
-        let changes = only_in(&golden, &self.lines, '-') + &only_in(&self.lines, &golden, '+');
-        assert!(changes.is_empty(), "{}\n{changes}", self.advice());
-        assert!(self.misread.is_empty(), "{}\n{:#?}", self.advice(), self.misread);
-    }
-
-    /// Compares a whole file with the golden one of this extension, and returns that one's path.
-    pub fn check_file(&self, extension: &str, written: &[u8]) -> PathBuf {
-        assert!(self.file(extension, written) == written, "{}", self.advice());
-        self.path.with_extension(extension)
-    }
-
-    /// Returns the content of a golden file. On request it writes a file that does not exist.
-    fn file(&self, extension: &str, written: &[u8]) -> Vec<u8> {
-        let path = self.path.with_extension(extension);
-        if !path.exists() && std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|set| set == "1") {
-            fs::write(&path, written).unwrap();
-        }
-        fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; UPDATE_GOLDENFILES=1 writes it", path.display()))
-    }
-
-    fn advice(&self) -> String {
-        format!(
-            "the format of {} has changed. Released formats are frozen: put the change under a new {}, as \
-             CONTRIBUTING.md says. If only this test's cases have changed, delete the file, and write it again with \
-             UPDATE_GOLDENFILES=1",
-            self.path.display(),
-            self.constant
-        )
-    }
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    let runs = bytes.chunk_by(|one, next| one == next);
-    let runs = runs.map(|run| match run.len() {
-        len @ RUN_LEN_MIN.. => format!(" {:02x}*{len} ", run[0]),
-        _ => HEXLOWER.encode(run),
-    });
-    runs.collect::<String>().trim().to_owned()
-}
-
-fn from_hex(text: &str) -> Vec<u8> {
-    let part = |part: &str| {
-        let (hex, count) = part.split_once('*').unwrap_or((part, "1"));
-        HEXLOWER.decode(hex.as_bytes()).unwrap().repeat(count.parse().unwrap())
-    };
-    text.split_whitespace().flat_map(part).collect()
-}
+pub(crate) use test_support::golden::Golden;
+pub(crate) use test_support::{text, variants};
 
 #[test]
 fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
@@ -127,7 +14,7 @@ fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
     let path = directory.path().join("number-1.txt");
     fs::write(&path, "seven: 01 07*40\n").unwrap();
     let passes = |written: u8, read: u8| {
-        let mut golden = Golden { path: path.clone(), constant: "VERSION", lines: String::new(), misread: Vec::new() };
+        let mut golden = Golden::at(path.clone(), "VERSION");
         golden.values([("seven", 7)], |_| [&[1][..], &[written; 40]].concat(), |bytes| Some(bytes[40] + read));
         std::panic::catch_unwind(|| golden.check()).is_ok()
     };

@@ -4,8 +4,9 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_gossip::{Envelope, Message, Ping};
 use quorate_server::Versions;
-use quorate_server::internals::gossip::{self, Envelope, GossipConfig, Message, Ping};
+use quorate_server::internals::gossip::{self, GossipConfig};
 use quorate_server::internals::net::{
     DialError, Direction, FaultTable, InjectedFault, Link, Links, NodeIdentity, NodeInfo, Purpose,
 };

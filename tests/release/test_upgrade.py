@@ -32,7 +32,7 @@ class Upgrade(unittest.TestCase):
         return flags + ["--seeds", ",".join(f"127.0.0.1:750{seed}" for seed in NODES)]
 
     def start(self, node, program):
-        detail = "info,openraft=off,quorate_server::raft::table=debug,quorate_server::gossip::core=debug"
+        detail = "info,openraft=off,quorate_server::raft::table=debug,quorate_gossip::core=debug"
         with open(self.dir / f"{node}.log", "a") as log:
             self.processes[node] = subprocess.Popen(
                 program + self.flags(node), stdout=log, stderr=log, env={"RUST_LOG": detail}

@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use openraft::raft::{AppendEntriesResponse, VoteRequest, VoteResponse};
 use quorate_api::{Action, Command, Condition, LeaseId, Meta, NodeId, UnixMillis};
+use quorate_gossip::Envelope;
 use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::Envelope;
 use quorate_server::internals::net::{
     FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };

@@ -8,24 +8,16 @@ pub mod generated_histories;
 pub mod memory_registry;
 pub mod porcupine;
 pub mod stream;
-pub mod view;
 
-use std::fmt::Debug;
 use std::io::Write;
-use std::path::Path;
-use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+pub use test_kit::{allocations, golden, root, text, variants, view};
 
 /// How long [`until`] waits. Tests run several at a time, also on two cores.
 const SOON: Duration = Duration::from_secs(40);
 const POLL_PERIOD: Duration = Duration::from_millis(20);
-
-/// Returns the root of the repository.
-pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/support")
-}
 
 /// Returns an empty directory in Cargo's target directory. That is on a real disk, and `/tmp` often
 /// is not.
@@ -55,25 +47,4 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 /// Returns the real world for a node within a test's process. A fatal error fails the test.
 pub fn test_world() -> quorate_server::World {
     quorate_server::World::system().on_fatal(|line| panic!("{line}"))
-}
-
-/// Returns one labelled value for each variant of an enum. A new variant does not compile before it
-/// has a value here.
-#[macro_export]
-macro_rules! variants {
-    ($type:ident { $($variant:ident => $value:expr),* $(,)? }) => {{
-        let label = |value: &$type| match value {
-            $($type::$variant { .. } => concat!(stringify!($type), "::", stringify!($variant))),*
-        };
-        vec![$({
-            let value = $value;
-            assert!(matches!(value, $type::$variant { .. }), "{value:?} is no {}", stringify!($variant));
-            (label(&value), value)
-        }),*]
-    }};
-}
-
-/// Parses a name, an id or the like that a test has written.
-pub fn text<T: FromStr<Err: Debug>>(text: &str) -> T {
-    text.parse().unwrap()
 }

@@ -10,6 +10,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("api/connection_table", &[]),
     ("api/model", &[]),
     ("api/wire", &["model"]),
+    ("api/memory", &["model"]),
     ("agent/index", &[]),
     ("agent/health", &[]),
     ("agent/catalog", &["index", "health"]),
@@ -72,7 +73,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/systems", &["run", "formats", "report"]),
 ];
 /// The crates whose files are one layer.
-const FLAT: &[&str] = &["client", "cli", "main", "patches", "process"];
+const FLAT: &[&str] = &["gossip", "client", "cli", "main", "patches", "process"];
 
 /// What files may not use, by the beginning of their path below `src`.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
@@ -80,14 +81,12 @@ const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ("server/raft/table/", IO, "replicas would differ if anything but the log decided"),
     ("server/raft/election/machine.rs", &["async", "::now", ".elapsed()", "World"], "its driver does the I/O"),
     ("server/raft/state_machine.rs", CLOCKS, "replicas would differ if anything but the log decided"),
-    ("server/gossip/crdt/", IO, "it has no I/O"),
-    ("server/gossip/crdt/", &["super::super::"], "the replicated state knows no peers and no time"),
     ("server/http/", UNCHECKED, "a route calls the service, which checks the caller"),
     ("referee/run/", CLIENT, "only a system knows how it is called"),
     ("referee/analysis/", CLIENT, "only a system knows how it is called"),
     ("referee/systems/", &["quorate_client::Client"], "a client that records a history never retries"),
 ];
-const IO: &[&str] =
+pub const IO: &[&str] =
     &["tokio::", "axum::", "sled::", "openraft::", "rand::", "SystemTime", "Instant", "std::fs", "std::net"];
 const CLOCKS: &[&str] = &["SystemTime", "wall_ms", "rand::"];
 /// The parts of a node that check no permission, and the ways to make up a caller.
@@ -129,7 +128,7 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
 }
 
 /// Returns the lines of a file that are code, up to its tests.
-fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
+pub fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
     let lines = source.lines().take_while(|(_, line)| *line != "mod tests {");
     lines.map(|(number, line)| (number, line.trim_start())).filter(|(_, line)| !line.starts_with("//"))
 }
@@ -201,7 +200,7 @@ fn imports_point_downwards() {
 }
 
 /// Returns all packages that a package needs with any feature, by `Cargo.lock`.
-fn dependencies(lock: &str, package: &str) -> BTreeSet<String> {
+pub fn dependencies(lock: &str, package: &str) -> BTreeSet<String> {
     let (mut found, mut open) = (BTreeSet::new(), vec![package.to_owned()]);
     while let Some(next) = open.pop() {
         let sections = lock.split("[[package]]\n").filter(|section| section.starts_with(&format!("name = \"{next}\"")));
@@ -244,7 +243,6 @@ fn a_planted_breach_is_found() {
         ("server/raft/table/names.rs", "    let x = super::super::super::gossip::map::Map::new();"),
         ("server/gossip/map.rs", "use crate::raft::types::Request;"),
         ("server/gossip/map.rs", "fn f(x: crate::http::State) {}"),
-        ("server/gossip/crdt/map.rs", "use super::super::contacts::Peer;"),
         ("server/http/names.rs", "use crate::{raft, net};"),
         ("server/http/names.rs", "#[cfg(feature = \"referee\")]"),
         ("server/http/names.rs", "use crate::registry::Registry;"),

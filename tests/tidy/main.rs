@@ -3,6 +3,7 @@
 //! ([`install`]).
 
 mod gate;
+mod gossip;
 mod install;
 mod layers;
 mod style;

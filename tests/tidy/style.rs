@@ -156,7 +156,7 @@ fn every_file_keeps_the_rules() {
 
 #[test]
 fn public_types_have_names_of_their_own_in_each_crate() {
-    for directory in ["src/api", "src/client", "src/server", "src/check", "src/referee", "src/cli"] {
+    for directory in ["src/api", "src/gossip", "src/client", "src/server", "src/check", "src/referee", "src/cli"] {
         assert_none(defined_twice(&sources(directory)));
     }
 }
@@ -165,8 +165,8 @@ fn public_types_have_names_of_their_own_in_each_crate() {
 /// peers and watchers get what is new. Parts that borrow only what they change do the work.
 #[test]
 fn the_gossip_core_has_one_file() {
-    let others = sources("src/server/gossip").into_iter().filter(|source| !source.file.ends_with("gossip/core.rs"));
-    let implement = |source: &Source| source.lines().any(|(_, line)| line.starts_with("impl Core"));
+    let others = sources("src/gossip").into_iter().filter(|source| !source.file.ends_with("gossip/core.rs"));
+    let implement = |source: &Source| source.lines().any(|(_, line)| line.starts_with("impl Core "));
     assert_eq!(others.filter(implement).map(|source| source.file).collect::<Vec<_>>(), Vec::<PathBuf>::new());
 }
 

@@ -7,7 +7,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ConflictRecord, Entry, Holder};
-use super::ident::{CredentialName, IdentError, LeaseId, Token};
+use super::ident::{CredentialName, IdentError, LeaseId, RecordId, Token};
 
 /// The shortest time to live.
 pub const TTL_MS_MIN: u64 = 1_000;
@@ -36,6 +36,25 @@ pub struct LeaseStatus {
     pub entries: Vec<Entry>,
     /// The `after` of the next page.
     pub next: Option<String>,
+}
+
+/// Leases to keep alive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeepAlive {
+    pub leases: Vec<LeaseId>,
+    /// Tokens that the caller believes the first lease to hold.
+    pub tokens: Vec<Token>,
+    /// `ap`: conflict records that the client has seen, and that need not be sent again.
+    pub seen: Vec<RecordId>,
+    /// The caller. None: a caller who may keep any lease alive.
+    pub by: Option<CredentialName>,
+}
+
+impl KeepAlive {
+    /// Returns each lease with the tokens to check for it.
+    pub fn each(&self) -> impl Iterator<Item = (&LeaseId, &[Token])> {
+        self.leases.iter().enumerate().map(|(at, lease)| (lease, if at == 0 { &self.tokens[..] } else { &[] }))
+    }
 }
 
 /// The answer to a keep-alive. It says that the lease lives, and lets the caller find out whether

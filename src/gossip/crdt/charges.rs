@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::memory::{LeaseLedger, LeaseUsage};
 use quorate_api::{CredentialName, LeaseId};
 
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant};
-use crate::room::{LeaseLedger, LeaseUsage};
 
 /// The approximate memory of a grant beside its texts.
 const GRANT_BYTES: usize = 512;

@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::{CredentialName, Entry, Holder, LeaseId, Meta, Revision};
+use quorate_api::memory::{SizedTable, TableUsage, text_len};
+use quorate_api::{CredentialName, Entry, Holder, LeaseId, Meta, Name, Revision};
 
 use super::charges::{GROUP_BYTES, LEASE_BYTES, MapCharges, grant_bytes};
 use super::grants::GrantTable;
@@ -14,7 +15,6 @@ use super::losses::{LossRecord, LossRecords};
 use super::operation::{CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
 use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
 use super::visibility::Visibility;
-use crate::room::{SizedTable, TableUsage, text_len};
 
 /// A larger map is not checked: a debug build would be too slow for a test with many entries.
 const CHECKED_LEN_MAX: usize = 100;
@@ -32,11 +32,11 @@ const CHECKED_LEN_MAX: usize = 100;
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedMap {
     /// The operations that were applied.
-    pub version: VersionVector,
-    pub grants: GrantTable,
-    pub timers: TimerTable,
-    pub records: LossRecords,
-    pub closed: ClosedRuns,
+    pub(crate) version: VersionVector,
+    pub(crate) grants: GrantTable,
+    pub(crate) timers: TimerTable,
+    pub(crate) records: LossRecords,
+    pub(crate) closed: ClosedRuns,
     /// The version of the state whose pages are being merged.
     pub(super) merging: VersionVector,
     /// The leases after this one are in pages that are still to be merged. None: there are none.
@@ -61,12 +61,12 @@ pub enum ApplyResult {
 }
 
 impl ReplicatedMap {
-    pub fn new(visibility: Visibility) -> Self {
+    pub(crate) fn new(visibility: Visibility) -> Self {
         Self { grants: GrantTable::new(visibility), ..Self::default() }
     }
 
     /// Panics if a rule that is listed above the type is broken. Checks only a small map.
-    pub fn assert_invariants(&self) {
+    pub(crate) fn assert_invariants(&self) {
         let (leases, visibility) = (self.timers.leases(), &self.grants.visibility);
         if self.grants.len() + leases.len() + self.awaited().take(CHECKED_LEN_MAX).count() >= CHECKED_LEN_MAX {
             return;
@@ -96,18 +96,45 @@ impl ReplicatedMap {
         self.grants.charges.total()
     }
 
-    pub(crate) fn usage(&self) -> TableUsage {
+    /// Returns the memory of the map by account.
+    pub fn usage(&self) -> TableUsage {
         let charges = &self.grants.charges;
         TableUsage { bytes: self.bytes(), garbage: charges.garbage, leases: charges.ledger.clone() }
     }
 
+    /// Returns about how much memory the conflict records take, in bytes.
+    pub fn conflict_bytes(&self) -> usize {
+        self.records.bytes()
+    }
+
+    /// Returns whether events have yet to report changes that lookups already show.
+    pub fn has_pending_events(&self) -> bool {
+        self.grants.is_stale()
+    }
+
+    /// Returns the entry of a name according to the events so far.
+    pub fn reported_entry(&self, name: &Name) -> Option<Entry> {
+        self.grants.names().get(name)?.counted_entry()
+    }
+
+    /// Returns whether the grant with this id has arrived and was removed.
+    pub fn has_removed(&self, id: OpId) -> bool {
+        self.version.covers(id) && self.grants.get(id).is_none()
+    }
+
+    /// Returns an operation that a revision's version vector stands for and that this map lacks.
+    pub fn first_missing(&self, wanted: &VersionVector) -> Option<OpId> {
+        let of_closed = || self.version.first_missing(&self.closed.expand(wanted));
+        self.version.first_missing(wanted).or_else(of_closed)
+    }
+
     /// Returns what was applied, for callers.
-    pub fn revision(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         self.version.revision(&self.closed)
     }
 
     /// Applies an operation once, after all earlier ones of its run.
-    pub fn apply(&mut self, operation: &Operation) -> ApplyResult {
+    pub(crate) fn apply(&mut self, operation: &Operation) -> ApplyResult {
         let id = operation.id();
         let last = self.version.get(id.run);
         // What a page has removed must not come back by an operation before the last page is
@@ -195,7 +222,7 @@ impl ReplicatedMap {
     }
 
     /// Returns whether an operation that has not arrived is mentioned by one that has.
-    pub fn is_mentioned(&self, id: OpId) -> bool {
+    pub(crate) fn is_mentioned(&self, id: OpId) -> bool {
         self.early_removes.contains(&id)
             || self.early_unseen.contains_key(&id)
             || self.early_metas.contains_key(&id)
@@ -203,19 +230,19 @@ impl ReplicatedMap {
     }
 
     /// Returns the operations that have not arrived, and that others have ended or changed.
-    pub fn awaited(&self) -> impl Iterator<Item = OpId> {
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = OpId> {
         self.early_removes.iter().chain(self.early_unseen.keys()).chain(self.early_metas.keys()).copied()
     }
 
     /// Forgets what waits for an operation that will never arrive.
-    pub fn stop_waiting(&mut self, id: OpId) {
+    pub(crate) fn stop_waiting(&mut self, id: OpId) {
         self.early_removes.remove(&id);
         self.early_unseen.remove(&id);
         self.early_metas.remove(&id);
     }
 
     /// Returns how many grants were ended by their tokens, and have not arrived.
-    pub fn unseen_len(&self) -> usize {
+    pub(crate) fn unseen_len(&self) -> usize {
         self.early_unseen.values().map(BTreeSet::len).sum()
     }
 
@@ -251,7 +278,7 @@ impl ReplicatedMap {
 
     /// Hides some more of the timers of a process up to this ttl, or shows some more of the others.
     /// Returns whether these were the last.
-    pub fn hide_timers(&mut self, run: Run, ttl_ms: u64) -> bool {
+    pub(crate) fn hide_timers(&mut self, run: Run, ttl_ms: u64) -> bool {
         let (leases, is_done) = self.timers.set_hidden_ttl(run, ttl_ms);
         leases.iter().for_each(|lease| self.update_lease(lease));
         is_done

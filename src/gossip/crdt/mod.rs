@@ -16,6 +16,8 @@
 pub mod change_log;
 pub mod charges;
 pub mod entries;
+#[cfg(any(test, feature = "flaws"))]
+pub mod flaws;
 pub mod grants;
 pub mod lease_timers;
 pub mod losses;

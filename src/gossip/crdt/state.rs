@@ -119,7 +119,7 @@ impl ReplicatedMap {
 
     /// Returns a page of the state for a node with this version vector: the keys after this one,
     /// about so many bytes of them.
-    pub fn page_for(&self, receiver: &VersionVector, after: Option<StateKey>, bytes_max: usize) -> MapDelta {
+    pub(crate) fn page_for(&self, receiver: &VersionVector, after: Option<StateKey>, bytes_max: usize) -> MapDelta {
         let mut page = MapDelta { version: self.version.clone(), receiver: receiver.clone(), ..MapDelta::default() };
         if after.is_none() {
             page.early_removes = self.early_removes.iter().copied().collect();
@@ -175,7 +175,8 @@ impl ReplicatedMap {
     }
 
     /// Returns the whole state, for comparing two maps.
-    pub fn snapshot(&self) -> MapDelta {
+    #[cfg(test)]
+    pub(crate) fn snapshot(&self) -> MapDelta {
         let mut state = self.page_for(&VersionVector::default(), None, usize::MAX);
         state.fresh.sort_by_key(|(grant, _)| grant.id);
         state
@@ -185,7 +186,8 @@ impl ReplicatedMap {
 /// Receiving.
 impl ReplicatedMap {
     /// Merges a whole state that was made for a version vector which this node's covers.
-    pub fn merge(&mut self, state: MapDelta) {
+    #[cfg(test)]
+    pub(crate) fn merge(&mut self, state: MapDelta) {
         let version = state.version.clone();
         self.merge_page(state);
         self.finish_merge(&version);
@@ -193,7 +195,7 @@ impl ReplicatedMap {
 
     /// Splits off the end of a page if this node has too many keys in its range for one step. A
     /// short page can stand for a million keys that its sender lacks.
-    pub fn split_page(&self, page: &mut MapDelta, bytes_max: usize) -> Option<MapDelta> {
+    pub(crate) fn split_page(&self, page: &mut MapDelta, bytes_max: usize) -> Option<MapDelta> {
         let (last, _) = self.items_after(page.after.as_ref()).nth(bytes_max / KEY_BYTES / 2)?;
         if page.upto.as_ref().is_some_and(|upto| *upto <= last) {
             return None;
@@ -214,7 +216,7 @@ impl ReplicatedMap {
     ///
     /// A grant that the other vector covers and the page lacks was removed there. A grant that this
     /// node's vector does not cover is new.
-    pub fn merge_page(&mut self, page: MapDelta) {
+    pub(crate) fn merge_page(&mut self, page: MapDelta) {
         let MapDelta { version, receiver: _, after, upto, fresh, timers, known, early_timers, .. } = page;
         let MapDelta { metas, records, early_removes, early_unseen, early_metas, early_acks, closed, .. } = page;
         closed.into_iter().for_each(|(stamp, runs)| self.closed.add(stamp, runs));
@@ -268,7 +270,7 @@ impl ReplicatedMap {
     }
 
     /// Notes that everything that this vector covers is here.
-    pub fn finish_merge(&mut self, version: &VersionVector) {
+    pub(crate) fn finish_merge(&mut self, version: &VersionVector) {
         self.version.merge(version);
         self.merging = VersionVector::default();
         self.grants.changes += 1;

@@ -152,7 +152,7 @@ impl VersionVector {
     }
 
     /// Returns the vector as a revision, which callers cannot read.
-    pub fn revision(&self, closed: &ClosedRuns) -> Revision {
+    pub(crate) fn revision(&self, closed: &ClosedRuns) -> Revision {
         let write = || {
             let short = closed.last_in(self).map(|closed| self.differences_from(closed));
             let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self)).expect("a version vector always encodes");

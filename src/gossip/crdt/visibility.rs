@@ -1,6 +1,6 @@
 //! The grants that count at this node. This view is local, and never sent to other nodes.
 
-use quorate_api::{LeaseId, NodeId};
+use quorate_api::LeaseId;
 
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant};
@@ -9,7 +9,8 @@ use super::rank::{Rank, RankPolicy};
 #[derive(Clone, Debug, Default)]
 pub struct Visibility {
     pub policy: RankPolicy,
-    pub tie_break: TieBreak,
+    #[cfg(any(test, feature = "flaws"))]
+    pub flaw: Option<super::flaws::RankFlaw>,
     /// The leases that have timers. A flat hash table would move all its entries at once when it
     /// grows, under the core's lock.
     leases: imbl::HashMap<LeaseId, LeaseState>,
@@ -17,20 +18,9 @@ pub struct Visibility {
     live_count: usize,
 }
 
-/// The rule that chooses the visible grant when a name has several.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TieBreak {
-    #[default]
-    Rank,
-    /// A planted flaw: the one that this node heard of first.
-    FirstCome,
-    /// A planted flaw: one that another node made than this one.
-    Remote(NodeId),
-}
-
 impl Visibility {
-    pub fn new(policy: RankPolicy, tie_break: TieBreak) -> Self {
-        Self { policy, tie_break, ..Self::default() }
+    pub fn new(policy: RankPolicy) -> Self {
+        Self { policy, ..Self::default() }
     }
 
     /// Returns whether a grant counts: without a lease always, with one while the lease is live.
@@ -65,12 +55,8 @@ impl Visibility {
     }
 
     /// Returns the best of several grants.
-    pub(super) fn best<'a>(&self, mut held: impl Iterator<Item = &'a CurrentGrant>) -> Option<&'a CurrentGrant> {
-        let rank = |held: &&CurrentGrant| Rank::of(self.policy, &held.grant);
-        match self.tie_break {
-            TieBreak::Rank => held.min_by_key(rank),
-            TieBreak::FirstCome => held.next(),
-            TieBreak::Remote(me) => held.min_by_key(|held| (held.grant.id.run.node == me, rank(held))),
-        }
+    pub(super) fn best<'a>(&self, held: impl Iterator<Item = &'a CurrentGrant>) -> Option<&'a CurrentGrant> {
+        flaw! { if let Some(flaw) = self.flaw { return flaw.best(self.policy, held) } }
+        held.min_by_key(|held| Rank::of(self.policy, &held.grant))
     }
 }

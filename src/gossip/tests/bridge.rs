@@ -2,9 +2,9 @@
 //! entry flickers.
 
 use quorate_api::NodeId;
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw};
 
 use super::world::{SimConfig, World, granted};
+use crate::flaws::{GossipFlaws, LeaseFlaw};
 
 const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
 

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{Entry, NodeId};
-use quorate_server::internals::gossip::{MetaChange, OpId, Operation, RemoveReason, TimerEnd};
 
 use super::world::World;
+use crate::crdt::operation::{MetaChange, Operation, RemoveReason, TimerEnd};
+use crate::crdt::version_vector::OpId;
 
 impl World {
     /// Checks that everything matches the model. Call it some time after a heal.

@@ -6,15 +6,20 @@
 use std::sync::Arc;
 
 use quorate_api::{Holder, UnixMillis};
-use quorate_server::internals::gossip::{
-    Defeat, EarlyAck, Envelope, Grant, GrantKey, Heartbeat, LeaseTimer, Lineage, LossRecord, MapDelta, Message,
-    MetaChange, OpId, Operation, OperationsPage, Ping, PullPart, Relay, RemoveReason, Run, SideId, Stamp, StateKey,
-    StatePage, TimerEnd, UnseenGrant, VersionVector,
+use test_kit::golden::Golden;
+use test_kit::{text, variants};
+
+use crate::crdt::lease_timers::LeaseTimer;
+use crate::crdt::losses::{EarlyAck, LossRecord};
+use crate::crdt::operation::{
+    Defeat, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
 };
-use quorate_server::internals::raft::PROTOCOL_VERSION;
+use crate::crdt::state::{MapDelta, StateKey};
+use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::message::{Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage};
 
-use crate::golden::{Golden, text, variants};
-
+/// Raise this together with the server's constant, whose tests require that version's golden file.
+const PROTOCOL_VERSION: u16 = 2;
 const RUN: Run = Run { node: 1, bits: 300 };
 
 fn id(number: u64) -> OpId {
@@ -96,7 +101,7 @@ fn state() -> MapDelta {
 }
 
 /// Returns a message of each kind.
-pub fn messages() -> Vec<(&'static str, Message)> {
+fn messages() -> Vec<(&'static str, Message)> {
     let ping = Ping { run: 400, sent_ms: 7_000 };
     let heartbeat = Heartbeat { run: RUN, age_ms: 150, is_direct: true, last: 20 };
     let removal = Operation::Remove { stamp: stamp(9), grants: vec![id(4)], reason: RemoveReason::Given };
@@ -109,7 +114,7 @@ pub fn messages() -> Vec<(&'static str, Message)> {
         Confirmed => Message::Confirmed { last: id(9) },
         AskApplied => Message::AskApplied { read: Some(77) },
         Applied => Message::Applied { read: Some(77), version: version(20), side: SideId { nodes: 5, epoch: 6 } },
-        GreetingOfNextVersion => Message::GreetingOfNextVersion(quorate_server::internals::net::NextVersion),
+        GreetingOfNextVersion => Message::GreetingOfNextVersion,
         Compare => Message::Compare { hash: version(20).hash() },
         Vector => Message::Vector { version: version(20), answer: true },
         Pull => Message::Pull { id: 77, version: version(3), part: PullPart::Since(version(20)) },

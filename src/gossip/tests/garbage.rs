@@ -2,9 +2,10 @@
 
 use proptest::prelude::*;
 use quorate_api::{LeaseId, NodeId, Outcome, Refusal, Token};
-use quorate_server::internals::gossip::{ClosedRuns, Message, OpId, PullPart, Run, Stamp, VersionVector};
 
 use super::world::{SimConfig, World, granted, unregister};
+use crate::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
+use crate::message::{Message, PullPart};
 
 pub fn stored_names(world: &World, node: NodeId) -> usize {
     world.nodes[&node].map().grants.names().len()

@@ -4,15 +4,20 @@
 use std::sync::Arc;
 
 use quorate_api::{ApToken, Holder, LeaseId, Meta, NodeId, Outcome, UnixMillis};
-use quorate_server::internals::gossip::{
-    Defeat, EarlyAck, Effect, Envelope, Grant, GrantKey, Heartbeat, LeaseTimer, Lineage, Liveness, LossRecord,
-    MapDelta, Message, MetaChange, OpId, Operation, OperationsPage, Ping, PullPart, Relay, RemoveReason, Run, SideId,
-    Stamp, StateKey, StatePage, TimerEnd, UnseenGrant, VersionVector,
-};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::watchers::Watchers;
+use super::views::Watchers;
 use super::world::{SimConfig, World, granted};
+use crate::contacts::Liveness;
+use crate::crdt::lease_timers::LeaseTimer;
+use crate::crdt::losses::{EarlyAck, LossRecord};
+use crate::crdt::operation::{
+    Defeat, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
+};
+use crate::crdt::state::{MapDelta, StateKey};
+use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::effects::Effect;
+use crate::message::{Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage};
 
 const LIAR: NodeId = 3;
 

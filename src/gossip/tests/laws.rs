@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use quorate_api::{Holder, Meta, UnixMillis};
-use quorate_server::internals::gossip::{
-    ApplyResult, Defeat, Grant, GrantKey, LeaseTimer, MapDelta, MetaChange, OpId, Operation, RemoveReason,
-    ReplicatedMap, Run, Stamp, TimerEnd, UnseenGrant, VersionVector,
-};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+use crate::crdt::lease_timers::LeaseTimer;
+use crate::crdt::map::{ApplyResult, ReplicatedMap};
+use crate::crdt::operation::{Defeat, Grant, GrantKey, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
+use crate::crdt::state::MapDelta;
+use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
 const RUNS: usize = 3;
 

@@ -1,11 +1,12 @@
 //! The lease scenarios of docs/protocol.md. Each also runs with the planted flaw that it should
 //! detect.
 
-use quorate_api::{Action, EndTime, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest};
-use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, Liveness};
+use quorate_api::{Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest};
 
 use super::world::{SimConfig, World, granted, unregister};
+use crate::contacts::Liveness;
+use crate::crdt::lease_timers::LeaseState;
+use crate::flaws::{GossipFlaws, LeaseFlaw};
 
 fn calm(size: u64, flaw: Option<LeaseFlaw>) -> World {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };

@@ -6,13 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use quorate_api::{Action, Answer, Change, Condition, Entry, Holder, LeaseId, NodeId, Outcome, Query, Refusal};
-use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, OpId, RankPolicy, Run};
+use quorate_api::{
+    Action, Answer, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query, Refusal,
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::simulation::{cut_at_random, find_seed, pick, restart_dead, rough, seeds};
 use super::world::{SimConfig, World};
+use crate::crdt::lease_timers::LeaseState;
+use crate::crdt::rank::RankPolicy;
+use crate::crdt::version_vector::{OpId, Run};
+use crate::flaws::{GossipFlaws, LeaseFlaw};
 
 const TTL_MS_MAX: u64 = 3_000;
 /// A timer ends half a second after its deadline, and a peer that is cut off just then needs a

@@ -1,10 +1,12 @@
 //! Leases under a virtual clock: how long they live, which node times them, and how they end.
 
-use quorate_api::{Action, Answer, CredentialName, EndTime, LeaseId, LeaseStatus, Meta, Outcome, Page, Query, Refusal};
-use quorate_server::internals::gossip::{Operation, TimerEnd};
+use quorate_api::{
+    Action, Answer, CredentialName, EndTime, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page, Query, Refusal,
+};
+use test_kit::allocations::largest_allocation;
 
-use super::super::decoders::largest_allocation;
 use super::world::{SimConfig, World, granted, unregister};
+use crate::crdt::operation::{Operation, TimerEnd};
 
 fn calm(size: u64) -> World {
     World::new(1, size, SimConfig::default())
@@ -225,7 +227,7 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
     world.run(50);
     for node in [1, 2] {
         let mut keep = |lease: &LeaseId, by| {
-            let keep = quorate_server::internals::KeepAlive { leases: vec![lease.clone()], by, ..Default::default() };
+            let keep = KeepAlive { leases: vec![lease.clone()], by, ..Default::default() };
             world.keep_all(node, &keep).remove(0).map(|_| ())
         };
         assert_eq!(keep(&lease, name("b")), Err(Refusal::LeaseForeign));

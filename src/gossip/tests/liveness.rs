@@ -1,10 +1,10 @@
 //! Whether a peer's process is alive (protocol A1): after a kill, a pause, and with few links left.
 
 use quorate_api::Refusal;
-use quorate_server::internals::gossip::Liveness;
 
 use super::lease_scenarios::{bound_lease, differs_within};
 use super::world::{SimConfig, World, granted};
+use crate::contacts::Liveness;
 
 fn calm(size: u64) -> World {
     World::new(1, size, SimConfig::default())

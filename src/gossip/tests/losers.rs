@@ -1,15 +1,14 @@
 //! How losers of conflicts are notified (protocol A6), and who is not a loser (A7).
 
 use quorate_api::{
-    Action, Answer, ConflictRecord, Entry, HiddenOwner, LeaseId, Meta, Outcome, Page, Query, RecordId, Refusal,
-    UnixMillis,
-};
-use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{
-    Defeat, LossRecord, LossRecords, OpId, RECORDS_MAX, Run, Stamp, VersionVector,
+    Action, Answer, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page, Query, RecordId,
+    Refusal, UnixMillis,
 };
 
 use super::world::{SimConfig, World, granted, whereis};
+use crate::crdt::losses::{LossRecord, LossRecords, RECORDS_MAX};
+use crate::crdt::operation::Defeat;
+use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
 fn calm(size: u64) -> World {
     World::new(1, size, SimConfig::default())

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 
 use quorate_api::{EndTime, NodeId, Outcome};
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState};
 
 use super::world::{SimConfig, World, granted, unregister};
+use crate::crdt::lease_timers::LeaseState;
+use crate::flaws::{GossipFlaws, LeaseFlaw};
 
 fn calm(size: u64) -> World {
     World::new(1, size, SimConfig::default())

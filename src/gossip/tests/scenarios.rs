@@ -3,9 +3,13 @@
 use quorate_api::{
     Action, Answer, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query, Refusal, Token,
 };
-use quorate_server::internals::gossip::{Liveness, Message, OpId, Rank, RankPolicy};
 
 use super::world::{SimConfig, World, granted, register, unregister, whereis};
+use crate::contacts::Liveness;
+use crate::crdt::map::ReplicatedMap;
+use crate::crdt::rank::{Rank, RankPolicy};
+use crate::crdt::version_vector::OpId;
+use crate::message::Message;
 
 fn calm(size: u64) -> World {
     World::new(1, size, SimConfig::default())
@@ -539,7 +543,6 @@ fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
 
 #[test]
 fn t5_a_token_ends_a_grant_that_has_come_in_a_page_of_an_unfinished_state() {
-    use quorate_server::internals::gossip::ReplicatedMap;
     let mut world = World::new(1, 2, SimConfig::default());
     world.cut(&[&[1], &[2]]);
     let token = granted(world.register(1, "x", "o")).token;

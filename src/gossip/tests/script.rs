@@ -5,13 +5,12 @@ use std::error::Error;
 use std::path::Path;
 
 use goldenscript::{Command as Line, Context, Runner};
-use quorate_api::{Action, Change, EndReason, Entry, NodeId, Outcome, Refusal};
-use quorate_server::internals::KeepAlive;
+use quorate_api::{Action, Change, EndReason, Entry, KeepAlive, NodeId, Outcome, Refusal};
 
 use super::world::{SimConfig, World, unregister};
 
 fn run(script: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts/gossip").join(script);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(script);
     goldenscript::run(&mut Script(World::new(1, 3, SimConfig::default())), path).unwrap();
 }
 

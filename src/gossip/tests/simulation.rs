@@ -2,10 +2,11 @@
 //! agree with the model.
 
 use quorate_api::{Action, Answer, Condition, NodeId, Outcome, Token};
-use quorate_server::internals::gossip::{GossipFlaws, RankPolicy};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::world::{SimConfig, World, register, unregister, whereis};
+use crate::crdt::rank::RankPolicy;
+use crate::flaws::GossipFlaws;
 
 /// Replaces the faults of the network by a random one. Returns the bridge, if there is one.
 pub fn cut_at_random(world: &mut World, size: u64, rng: &mut StdRng) -> Option<NodeId> {

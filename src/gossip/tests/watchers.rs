@@ -1,57 +1,21 @@
-//! Simulated watchers (protocol A10). They know no rule of `ap`: they set and delete keys as the
-//! events say. After each step they must have what their node shows.
+//! The events that watchers get (protocol A10), in scenarios and in seeded fault simulations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_api::{Action, Change, ChangeSet, Condition, Filter, LeaseId, NodeId, Outcome, RecordId, Token};
-use quorate_server::internals::gossip::{Core, GossipFlaws, Now, OpId, Operation, RankPolicy, Run};
+use quorate_api::{Action, Change, Condition, Filter, LeaseId, NodeId, Outcome, Token};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use test_support::view::{View, kind};
+use test_kit::text;
+use test_kit::view::kind;
 
 use super::simulation::{rough, seeds};
+use super::views::{Watchers, listed};
 use super::world::{SimConfig, World, granted, unregister};
-use crate::golden::text;
-
-/// One watcher of each process, from its start.
-#[derive(Default)]
-pub struct Watchers {
-    views: BTreeMap<Run, View>,
-    /// The conflict records that each watcher has got.
-    records: BTreeMap<Run, BTreeSet<RecordId>>,
-    /// The kinds of changes that have occurred.
-    kinds: BTreeSet<String>,
-    /// The first error.
-    pub wrong: Option<String>,
-}
-
-impl Watchers {
-    /// Takes the events of one step, and compares.
-    pub fn follow(&mut self, core: &Core, events: &[ChangeSet], now: Now) {
-        if self.wrong.is_none() {
-            let checked = self.check(core, events, now);
-            self.wrong = checked.err().map(|why| format!("the watcher of {} after {} ms: {why}", core.run(), now.ms));
-        }
-    }
-
-    fn check(&mut self, core: &Core, events: &[ChangeSet], now: Now) -> Result<(), String> {
-        let (view, records) = (self.views.entry(core.run()).or_default(), self.records.entry(core.run()).or_default());
-        for change in events.iter().flat_map(|event| &event.changes) {
-            view.apply(change)?;
-            self.kinds.insert(kind(change));
-            if let Change::Conflict { record } = change
-                && !records.insert(record.id.clone())
-            {
-                return Err(format!("it got {record:?} twice"));
-            }
-        }
-        if records.len() != core.map().records.count() {
-            return Err(format!("it got {} records of {}", records.len(), core.map().records.count()));
-        }
-        if core.map().grants.is_stale() { Ok(()) } else { view.compare(&View::of(core, now)) }
-    }
-}
+use crate::crdt::operation::Operation;
+use crate::crdt::rank::RankPolicy;
+use crate::crdt::version_vector::OpId;
+use crate::flaws::GossipFlaws;
 
 /// Callers that fight over a few keys, so that entries meet on both sides of a cut.
 struct Callers {
@@ -237,7 +201,7 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
     let mut list = |world: &World| {
         let core = &world.nodes[&2];
         let position = core.revision().to_string().split_once('~').map(|(_, position)| OpId::parse(position).unwrap());
-        lists.extend(position.map(|position| (View::of(core, world.now(2)), position.number as usize)));
+        lists.extend(position.map(|position| (listed(core, world.now(2)), position.number as usize)));
     };
     list(&world);
     while !world.nodes[&2].map().grants.is_stale() {
@@ -250,7 +214,7 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
     world.heal();
     world.keep(1, &lease).unwrap();
     world.run(1_000);
-    let shown = View::of(&world.nodes[&2], world.now(2));
+    let shown = listed(&world.nodes[&2], world.now(2));
     assert!(shown.0.len() == 2_500 && lists.len() >= 2);
     for (mut view, next) in lists {
         let changes = world.events[&2][next..].iter().flat_map(|event| &event.changes);

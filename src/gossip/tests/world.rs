@@ -6,17 +6,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ApStatus, ChangeSet, Condition, Entry, KeepAliveReply, LeaseId, Meta, NodeId, Outcome, Query,
-    Refusal, Token,
-};
-use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{
-    BATCH_BYTES_MAX, Core, CoreConfig, Effect, Effects, Envelope, GossipFlaws, Grant, HybridClock, LeaseState,
-    Liveness, Message, Now, OpId, Operation, Rank, RankPolicy, RemoveReason, Run,
+    Action, Answer, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId, Meta, NodeId, Outcome,
+    Query, Refusal, Token,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::watchers::Watchers;
+use super::views::Watchers;
+use crate::clock::{HybridClock, Now};
+use crate::config::CoreConfig;
+use crate::contacts::Liveness;
+use crate::core::Core;
+use crate::crdt::lease_timers::LeaseState;
+use crate::crdt::operation::{Grant, Operation, RemoveReason};
+use crate::crdt::rank::{Rank, RankPolicy};
+use crate::crdt::version_vector::{OpId, Run};
+use crate::effects::{Effect, Effects};
+use crate::flaws::GossipFlaws;
+use crate::message::{BATCH_BYTES_MAX, Envelope, Message};
 
 #[derive(Clone, Debug)]
 pub struct SimConfig {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::NodeId;
+use quorate_gossip::{Channel, Message};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::message::{Channel, Message};
 use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
 use crate::net::identity::NextVersion;
@@ -84,7 +84,7 @@ impl ConnectionTask {
         let Link { mut reader, mut writer, .. } = link;
         if link.version >= NextVersion::NUMBER {
             // If this fails, so does the next write.
-            let _ = writer.send(&Message::GreetingOfNextVersion(NextVersion).straight().encode()).await;
+            let _ = writer.send(&Message::GreetingOfNextVersion.straight().encode()).await;
         }
         if self.channel == Channel::Operations {
             self.runtime.step(|core, now, effects| core.connected(self.peer, now, effects));

@@ -7,15 +7,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_api::{ApStatus, ConflictRecord, FailureReason, NodeId, PeerState, RecordId};
+use quorate_gossip::{BATCH_BYTES_MAX, Core, CoreConfig, Now, RankPolicy, Run};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::clock::{ClockMark, ClockMarkError, Now};
-use super::core::{Core, CoreConfig};
-use super::crdt::rank::RankPolicy;
-use super::crdt::version_vector::Run;
-use super::flaws::GossipFlaws;
-use super::message::BATCH_BYTES_MAX;
+use super::clock_mark::{ClockMark, ClockMarkError};
 use super::registry::GossipRegistry;
 use super::runtime::GossipRuntime;
 use super::tasks;
@@ -54,7 +50,8 @@ pub struct GossipConfig {
     pub watch_history: usize,
     /// How often a watcher gets its position though nothing changes.
     pub watch_progress: Duration,
-    pub flaws: GossipFlaws,
+    #[cfg(feature = "flaws")]
+    pub flaws: super::GossipFlaws,
 }
 
 impl GossipConfig {
@@ -74,7 +71,8 @@ impl GossipConfig {
             page_bytes: BATCH_BYTES_MAX,
             watch_history: usize::MAX,
             watch_progress: WATCH_PROGRESS,
-            flaws: GossipFlaws::default(),
+            #[cfg(feature = "flaws")]
+            flaws: Default::default(),
         }
     }
 }
@@ -112,9 +110,8 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
     let mut peers = config.peers.clone();
     peers.remove(&config.node);
+    let run = Run { node: config.node, bits: identity.run };
     let core = CoreConfig {
-        run: Run { node: config.node, bits: identity.run },
-        peers: peers.keys().copied().collect(),
         removed: config.removed,
         is_joining: config.is_joining,
         is_open_to_clients: config.is_open_to_clients,
@@ -123,7 +120,9 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         kept_bytes: config.budget.history(),
         page_bytes: config.page_bytes,
         seed: config.seed,
+        #[cfg(feature = "flaws")]
         flaws: config.flaws,
+        ..CoreConfig::new(run, peers.keys().copied().collect())
     };
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
     let feed = Feed::of_events(config.watch_history, config.budget.history());
@@ -156,7 +155,7 @@ impl GossipNode {
 
     /// Returns about how much memory the conflict records take.
     pub fn conflict_bytes(&self) -> usize {
-        self.runtime.view().map().records.bytes()
+        self.runtime.view().map().conflict_bytes()
     }
 
     /// Returns the state of each other member, as this node sees it.

@@ -9,14 +9,10 @@ use quorate_api::{
     Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name, Outcome,
     Position, Query, Refusal, Reply, Revision, Token, WatchRequest,
 };
+use quorate_gossip::{Core, Executed, Now, OpId, RevisionParts, VersionVector};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::clock::Now;
-use super::core::Core;
-use super::crdt::version_vector::{OpId, VersionVector};
-use super::effects::Executed;
-use super::revision::RevisionParts;
 use super::runtime::GossipRuntime;
 use super::watch;
 use crate::budget::Budget;
@@ -53,9 +49,7 @@ impl Registry for GossipRegistry {
         let actions = std::slice::from_ref(&action);
         // In slices, so that other callers get the lock in between.
         while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
-            && self.if_room(actions, call, |core, now| {
-                core.lease_handler(now).clear_for_reuse(lease, credential.as_ref())
-            })?
+            && self.if_room(actions, call, |core, now| core.clear_lease(lease, credential.as_ref(), now))?
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
             if Instant::now() + MARGIN >= call.deadline {
@@ -103,7 +97,7 @@ impl Registry for GossipRegistry {
 
     fn read_nodes_max(&self) -> Option<usize> {
         let core = self.runtime.view();
-        core.is_serving().then(|| core.contacts().members().count() + 1)
+        core.is_serving().then(|| core.contacts().cluster_size())
     }
 
     async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
@@ -130,7 +124,7 @@ impl Registry for GossipRegistry {
         let present = {
             let core = self.runtime.view();
             // Queries are ahead of the events until a long lease is recounted.
-            (!core.map().grants.is_stale()).then(|| core.position())?
+            (!core.map().has_pending_events()).then(|| core.position())?
         };
 
         let since = since.and_then(|since| RevisionParts::of(&since.revision).position);
@@ -143,8 +137,7 @@ impl Registry for GossipRegistry {
     fn has_ended(&self, _: &Holder, token: Token) -> bool {
         let Token::Ap(token) = token else { return true };
         let id = OpId::of(&token);
-        let core = self.runtime.view();
-        core.version().covers(id) && core.map().grants.get(id).is_none()
+        self.runtime.view().map().has_removed(id)
     }
 
     async fn ready(&self, _deadline: Instant) -> Result<(), FailureReason> {
@@ -269,7 +262,7 @@ impl GossipRegistry {
 
     /// Waits until leases are known here, as long as they may be on their way.
     async fn await_leases<'a>(&self, leases: impl IntoIterator<Item = &'a LeaseId>, deadline: Instant) {
-        let is_undecided = |lease: &&LeaseId| !self.runtime.view().leases().is_decided(lease);
+        let is_undecided = |lease: &&LeaseId| !self.runtime.view().is_lease_decided(lease);
         let missing = leases.into_iter().filter(is_undecided).collect::<Vec<_>>();
         if missing.is_empty() {
             return;

@@ -8,16 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuar
 use std::time::Duration;
 
 use quorate_api::{ChangeSet, NodeId};
+use quorate_gossip::{Channel, Core, Effect, Effects, Envelope, Message, Now, PING_PERIOD_MS, VersionVector};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::clock::{self, ClockMark, Now};
-use super::core::Core;
-use super::crdt::version_vector::VersionVector;
-use super::effects::{Effect, Effects};
-use super::heartbeats::PING_PERIOD_MS;
-use super::message::{Channel, Envelope, Message};
+use super::clock_mark::{self, ClockMark};
 use super::send_queue::SendQueue;
 use super::waiters::{OperationWaiters, Questions};
 use crate::feed::Feed;
@@ -189,7 +185,7 @@ impl GossipRuntime {
 
     /// Returns when the last ping was sent that a peer has answered itself.
     pub fn answered_ms(&self, peer: NodeId) -> Option<u64> {
-        self.view().contacts().peers.get(&peer)?.answered_ms
+        self.view().contacts().answered_ms(peer)
     }
 
     /// Waits until this node has applied all of this. Returns false if it has not by then.
@@ -198,8 +194,7 @@ impl GossipRuntime {
             let mut waiter = {
                 // Under the lock: an operation that is applied after this wakes the waiter.
                 let core = self.view();
-                let of_closed = || core.version().first_missing(&core.map().closed.expand(wanted));
-                let Some(missing) = core.version().first_missing(wanted).or_else(of_closed) else { return true };
+                let Some(missing) = core.map().first_missing(wanted) else { return true };
                 self.waiters.add(missing)
             };
             if !waiter.wait(until).await {
@@ -228,7 +223,7 @@ impl GossipRuntime {
 
     /// Sets the mark ahead if it is time to. Does not wait for the disk.
     pub fn keep_mark_ahead(self: &Arc<Self>, time: u64) {
-        if !clock::is_due(time, self.durable.load(Ordering::Acquire)) {
+        if !clock_mark::is_due(time, self.durable.load(Ordering::Acquire)) {
             return;
         }
         let mut since = self.marking_since();
@@ -248,7 +243,7 @@ impl GossipRuntime {
 
     fn raise_mark(&self, time: u64) {
         let mut mark = self.mark.lock().expect("no panic while held");
-        if !clock::is_due(time, self.durable.load(Ordering::Acquire)) {
+        if !clock_mark::is_due(time, self.durable.load(Ordering::Acquire)) {
             return;
         }
         // `ap` always answers. Without a mark a restarted node relies on its wall clock and on its
@@ -258,7 +253,7 @@ impl GossipRuntime {
             Err(error) => {
                 tracing::error!("cannot write the clock mark: {error}");
                 // Tried again in half a minute, not at every write: the disk may be full.
-                clock::ahead(time)
+                clock_mark::ahead(time)
             }
         };
         self.durable.store(durable, Ordering::Release);

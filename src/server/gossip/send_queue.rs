@@ -4,11 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_gossip::Envelope;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::net::link::FRAME_LEN_MAX;
-
-use super::message::Envelope;
 
 /// Messages that wait, at most.
 const LEN_MAX: usize = 1_024;

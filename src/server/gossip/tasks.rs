@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::NodeId;
+use quorate_gossip::{Channel, Envelope};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::connection::ConnectionTask;
-use super::message::{Channel, Envelope};
 use super::runtime::{GossipRuntime, PeerConnections};
 use super::send_queue::send_queue;
 use crate::net::link::Link;

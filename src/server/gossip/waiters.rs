@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use quorate_api::NodeId;
+use quorate_gossip::{OpId, Run, VersionVector};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
-
-use super::crdt::version_vector::{OpId, Run, VersionVector};
 
 /// By run, then by number and an id of each waiter's own. A waiter that is removed here is woken.
 type ByRun = BTreeMap<Run, BTreeMap<(u64, u64), oneshot::Sender<()>>>;

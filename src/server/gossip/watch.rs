@@ -8,13 +8,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use quorate_api::{FailureReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest};
+use quorate_gossip::{Core, EntryScan, EventPosition, RevisionParts, Run};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::core::Core;
-use super::crdt::version_vector::Run;
-use super::entry_scan::EntryScan;
-use super::revision::{EventPosition, RevisionParts};
 use super::runtime::GossipRuntime;
 use crate::feed::{FollowError, Reader};
 use crate::registry::{WatchFailure, WatchItem, WatchStream};
@@ -104,7 +101,7 @@ fn resume(runtime: &GossipRuntime, core: &Core, filter: &Filter, revision: &Revi
     }
     // The revision of an entry says all about its name: a watcher of that name alone has missed
     // nothing while the name shows that entry.
-    let entry = core.map().grants.names().get(filter.only_name()?)?.counted_entry()?;
+    let entry = core.map().reported_entry(filter.only_name()?)?;
     (entry.revision == *revision).then_some(end)
 }
 
@@ -131,7 +128,7 @@ impl GossipWatch {
     fn push_page(&mut self) {
         let page = {
             let core = self.runtime.view();
-            self.scan.as_mut().and_then(|scan| scan.page(&core.map().grants, core.position().next))
+            self.scan.as_mut().and_then(|scan| scan.page(core.map(), core.position().next))
         };
         self.report_certainty(self.events.next());
         match page {

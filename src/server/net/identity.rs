@@ -48,7 +48,7 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Marks the messages and steps of the next version, which test builds have to show that a cluster
+/// Marks the log entries of the next version, which test builds have to show that a cluster
 /// can be upgraded. It takes no bytes, and other builds cannot decode it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "()")]

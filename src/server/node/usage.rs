@@ -7,13 +7,12 @@ use quorate_api::{
     Answer, Consistency, CredentialUsage, Entry, FailureReason, Holder, Mode, PAGE_LIMIT_MAX, Page, PrefixUsage, Query,
     RegistryUsage,
 };
+use quorate_gossip::{GROUP_BYTES, ReplicatedMap};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::cp_slot::CpSlot;
 use crate::gossip::GossipNode;
-use crate::gossip::crdt::charges::GROUP_BYTES;
-use crate::gossip::crdt::map::ReplicatedMap;
 use crate::raft::table::Table;
 use crate::registry::{QueryOptions, Registry};
 use crate::room::SizedTable;

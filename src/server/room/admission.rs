@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_api::memory::{TableAccount, TableUsage};
 use quorate_api::{FailureReason, without_reserve};
 
 use super::growth::Growth;
-use super::usage::{TableAccount, TableUsage};
 
 /// The leases of each credential may gain one of so many parts of the limit even if nothing is
 /// free, as after a heal of two full sides.

@@ -2,35 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{Action, CredentialName, Entry, Holder, LeaseId, Meta};
-
-use super::usage::TableAccount;
-
-/// A table that can say how much memory its parts take. All sizes are estimates in bytes.
-pub trait SizedTable {
-    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize;
-
-    /// Returns the size of a lease without its entries. The id is none if the table will choose it.
-    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize;
-
-    /// Returns the size of the group that a new entry would create, unless its own size has that.
-    fn new_group_bytes(&self, holder: &Holder) -> usize;
-
-    /// Returns the present entry whose room a write with this holder would take over.
-    fn replaced_entry(&self, holder: &Holder) -> Option<Entry>;
-
-    /// Returns the credential of a lease, which may be none, if the lease is live.
-    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>>;
-}
-
-/// Returns the length of all texts of an entry.
-pub fn text_len(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
-    let holder_len = match holder {
-        Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
-        Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
-    };
-    holder_len + meta.size() + lease.map_or(0, |lease| lease.as_str().len())
-}
+use quorate_api::memory::{SizedTable, TableAccount};
+use quorate_api::{Action, CredentialName, Holder, LeaseId, Meta};
 
 /// The bytes by which accounts grow. No account is listed with zero.
 #[derive(Clone, Debug, Default)]

@@ -1,22 +1,3 @@
-//! The `ap` registry: its core in seeded simulations, and whole nodes over real links.
+//! Whole nodes of `ap` over real links. The tests of the protocol are in `quorate-gossip`.
 
-mod bounded_steps;
-mod bridge;
-mod certainty;
-mod final_check;
-pub mod formats;
-mod garbage;
-mod hostile;
-mod laws;
-mod lease_scenarios;
-mod lease_storms;
-mod leases;
-mod liveness;
-mod losers;
-mod members;
 mod nodes;
-mod scenarios;
-mod script;
-mod simulation;
-mod watchers;
-mod world;

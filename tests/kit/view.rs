@@ -2,32 +2,35 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{Answer, Change, EndReason, Entry, Page, Query};
-use quorate_server::internals::gossip::{Core, GrantKey, Now};
+use quorate_api::{Change, EndReason, Entry, Group, Holder, Member, Name};
+
+/// The key under which a watcher stores an entry.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ViewKey {
+    Name(Name),
+    Member(Group, Member),
+}
+
+impl ViewKey {
+    fn of(holder: &Holder) -> Self {
+        match holder {
+            Holder::Owner(name, _) => Self::Name(name.clone()),
+            Holder::Member(group, member) => Self::Member(group.clone(), member.clone()),
+        }
+    }
+}
 
 /// The entries that a watcher has.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct View(pub BTreeMap<GrantKey, Entry>);
+pub struct View(pub BTreeMap<ViewKey, Entry>);
 
 impl FromIterator<Entry> for View {
     fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Self {
-        Self(entries.into_iter().map(|entry| (GrantKey::of(&entry.holder), entry)).collect())
+        Self(entries.into_iter().map(|entry| (ViewKey::of(&entry.holder), entry)).collect())
     }
 }
 
 impl View {
-    /// Returns the entries that a node lists.
-    pub fn of(core: &Core, now: Now) -> Self {
-        let page = || Page { limit: usize::MAX, ..Page::default() };
-        let members = core.map().grants.groups().keys();
-        let members = members.map(|group| Query::Members { group: group.clone(), page: page(), node: None });
-        let list = |query| match core.query(&query, false, now) {
-            Answer::Entries { entries, next: None } => entries,
-            other => panic!("{other:?}"),
-        };
-        members.chain([Query::Names { page: page() }]).flat_map(list).collect()
-    }
-
     /// Applies a change. Fails if the change does not begin at what the watcher has.
     pub fn apply(&mut self, change: &Change) -> Result<(), String> {
         let (entry, before, after) = match change {
@@ -37,7 +40,7 @@ impl View {
             Change::Ended { entry, .. } | Change::Left { entry, .. } => (entry, Some(entry), None),
             Change::LeaseExpired { .. } | Change::Conflict { .. } => return Ok(()),
         };
-        let key = GrantKey::of(&entry.holder);
+        let key = ViewKey::of(&entry.holder);
         let had = match after {
             Some(after) => self.0.insert(key, after.clone()),
             None => self.0.remove(&key),

@@ -1,0 +1,60 @@
+//! The settings of one node.
+
+use std::collections::BTreeSet;
+
+use quorate_api::NodeId;
+
+use crate::crdt::rank::RankPolicy;
+use crate::crdt::version_vector::Run;
+use crate::message::BATCH_BYTES_MAX;
+
+const KEPT_BYTES_DEFAULT: usize = 32 << 20;
+
+/// The settings of a [`Core`](crate::Core). Start from [`CoreConfig::new`].
+#[derive(Clone, Debug)]
+pub struct CoreConfig {
+    /// This process's run.
+    pub run: Run,
+    /// The other members of the cluster.
+    pub peers: Vec<NodeId>,
+    /// Nodes that were removed from the cluster for good.
+    pub removed: BTreeSet<NodeId>,
+    /// True if the cluster has yet to accept this node as a member. Until then no peer would
+    /// answer, so the node does not serve.
+    pub is_joining: bool,
+    /// False if clients reach this node only after [`crate::Core::open_to_clients`].
+    pub is_open_to_clients: bool,
+    /// The rule that resolves conflicts. It must be the same on all nodes.
+    pub policy: RankPolicy,
+    /// The most operations that are kept for lagging peers.
+    pub kept_operations: usize,
+    /// The most bytes of those operations, and also of the conflict records.
+    pub kept_bytes: usize,
+    /// The approximate size limit of an answer to a pull, in bytes.
+    pub page_bytes: usize,
+    /// The seed for choosing the peers for anti-entropy and for relaying.
+    pub seed: u64,
+    /// The bugs that a test injects.
+    #[cfg(any(test, feature = "flaws"))]
+    pub flaws: crate::GossipFlaws,
+}
+
+impl CoreConfig {
+    /// Returns the default settings for a member of a cluster.
+    pub fn new(run: Run, peers: Vec<NodeId>) -> Self {
+        Self {
+            run,
+            peers,
+            removed: BTreeSet::new(),
+            is_joining: false,
+            is_open_to_clients: true,
+            policy: RankPolicy::default(),
+            kept_operations: usize::MAX,
+            kept_bytes: KEPT_BYTES_DEFAULT,
+            page_bytes: BATCH_BYTES_MAX,
+            seed: run.bits,
+            #[cfg(any(test, feature = "flaws"))]
+            flaws: Default::default(),
+        }
+    }
+}

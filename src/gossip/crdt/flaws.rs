@@ -1,0 +1,28 @@
+//! Injected bugs in the choice between the grants of a name. Only test builds have them.
+
+use quorate_api::NodeId;
+
+use super::operation::CurrentGrant;
+use super::rank::{Rank, RankPolicy};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RankFlaw {
+    /// A node shows the grant that it heard of first.
+    FirstCome,
+    /// This node prefers the grants of all other nodes to its own.
+    Remote(NodeId),
+}
+
+impl RankFlaw {
+    /// Returns the grant that a node with this bug shows.
+    pub fn best<'a>(
+        self,
+        policy: RankPolicy,
+        mut held: impl Iterator<Item = &'a CurrentGrant>,
+    ) -> Option<&'a CurrentGrant> {
+        match self {
+            Self::FirstCome => held.next(),
+            Self::Remote(me) => held.min_by_key(|held| (held.grant.id.run.node == me, Rank::of(policy, &held.grant))),
+        }
+    }
+}

@@ -1,0 +1,62 @@
+#![doc = include_str!("README.md")]
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
+// Unit tests read files. `clippy.toml` is for the protocol.
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
+/// Marks a statement that lets a test inject a bug. Other builds do not compile the statement.
+#[cfg(any(test, feature = "flaws"))]
+macro_rules! flaw {
+    ($($hook:tt)*) => { $($hook)*; };
+}
+
+#[cfg(not(any(test, feature = "flaws")))]
+macro_rules! flaw {
+    ($($hook:tt)*) => {};
+}
+
+mod certainty;
+mod clock;
+mod commands;
+mod config;
+mod conflicts;
+mod contacts;
+mod core;
+mod crdt;
+mod effects;
+mod entry_scan;
+mod events;
+#[cfg(any(test, feature = "flaws"))]
+mod flaws;
+mod garbage;
+mod heartbeats;
+mod leases;
+mod message;
+mod operation_log;
+mod replica;
+mod revision;
+mod sync;
+#[cfg(test)]
+mod tests;
+mod validate;
+
+// A node, its settings, and the inputs and outputs of a step.
+pub use crate::clock::{HybridClock, Now};
+pub use crate::config::CoreConfig;
+pub use crate::core::Core;
+pub use crate::crdt::rank::RankPolicy;
+pub use crate::crdt::version_vector::{OpId, Run, VersionVector};
+pub use crate::effects::{Effect, Effects, Executed};
+
+// For the transport between nodes.
+pub use crate::heartbeats::PING_PERIOD_MS;
+pub use crate::message::{BATCH_BYTES_MAX, Channel, Envelope, Message, Ping, Relay};
+
+// Read-only views, for a server that offers quorums, watches and a memory limit.
+pub use crate::contacts::PeerContacts;
+pub use crate::crdt::charges::GROUP_BYTES;
+pub use crate::crdt::map::ReplicatedMap;
+pub use crate::entry_scan::EntryScan;
+pub use crate::revision::{EventPosition, RevisionParts};
+
+#[cfg(any(test, feature = "flaws"))]
+pub use crate::flaws::{GossipFlaws, LeaseFlaw};

@@ -1,0 +1,29 @@
+//! Tests of the protocol. Most of them run a cluster of cores in the seeded simulation of `world`.
+
+mod bounded_steps;
+mod bridge;
+mod certainty;
+mod final_check;
+mod formats;
+mod garbage;
+mod hostile;
+mod laws;
+mod lease_scenarios;
+mod lease_storms;
+mod leases;
+mod liveness;
+mod losers;
+mod members;
+mod scenarios;
+mod script;
+mod simulation;
+mod views;
+mod watchers;
+mod world;
+
+use std::alloc::System;
+
+use test_kit::allocations::Recording;
+
+#[global_allocator]
+static ALLOCATOR: Recording<System> = Recording(System);

@@ -1,0 +1,60 @@
+//! Simulated watchers (protocol A10). They know no rule of `ap`: they set and delete keys as the
+//! events say. After each step they must have what their node shows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::{Answer, Change, ChangeSet, Page, Query, RecordId};
+use test_kit::view::{View, kind};
+
+use crate::{Core, Now, Run};
+
+/// One watcher of each process, from its start.
+#[derive(Default)]
+pub struct Watchers {
+    views: BTreeMap<Run, View>,
+    /// The conflict records that each watcher has got.
+    records: BTreeMap<Run, BTreeSet<RecordId>>,
+    /// The kinds of changes that have occurred.
+    pub kinds: BTreeSet<String>,
+    /// The first error.
+    pub wrong: Option<String>,
+}
+
+impl Watchers {
+    /// Takes the events of one step, and compares.
+    pub fn follow(&mut self, core: &Core, events: &[ChangeSet], now: Now) {
+        if self.wrong.is_none() {
+            let checked = self.check(core, events, now);
+            self.wrong = checked.err().map(|why| format!("the watcher of {} after {} ms: {why}", core.run(), now.ms));
+        }
+    }
+
+    fn check(&mut self, core: &Core, events: &[ChangeSet], now: Now) -> Result<(), String> {
+        let (view, records) = (self.views.entry(core.run()).or_default(), self.records.entry(core.run()).or_default());
+        for change in events.iter().flat_map(|event| &event.changes) {
+            view.apply(change)?;
+            self.kinds.insert(kind(change));
+            if let Change::Conflict { record } = change
+                && !records.insert(record.id.clone())
+            {
+                return Err(format!("it got {record:?} twice"));
+            }
+        }
+        if records.len() != core.map().records.count() {
+            return Err(format!("it got {} records of {}", records.len(), core.map().records.count()));
+        }
+        if core.map().grants.is_stale() { Ok(()) } else { view.compare(&listed(core, now)) }
+    }
+}
+
+/// Returns the entries that a node lists.
+pub fn listed(core: &Core, now: Now) -> View {
+    let page = || Page { limit: usize::MAX, ..Page::default() };
+    let members = core.map().grants.groups().keys();
+    let members = members.map(|group| Query::Members { group: group.clone(), page: page(), node: None });
+    let list = |query| match core.query(&query, false, now) {
+        Answer::Entries { entries, next: None } => entries,
+        other => panic!("{other:?}"),
+    };
+    members.chain([Query::Names { page: page() }]).flat_map(list).collect()
+}

@@ -1,0 +1,182 @@
+//! The file that keeps a node's hybrid logical clock from going back across a restart.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use quorate_api::NodeId;
+use quorate_gossip::HybridClock;
+
+use crate::net::links::REPLACE_NODE;
+use crate::world::disk::{Disk, advice, is_disk_full};
+
+/// How far ahead of the last time the mark on disk is set.
+const AHEAD_MS: u64 = 60_000;
+
+/// Returns whether the mark has to be set ahead again: half of the room is used up.
+pub fn is_due(last: u64, durable: u64) -> bool {
+    last.saturating_add(HybridClock::time_of(AHEAD_MS / 2)) > durable
+}
+
+/// Returns where the mark is set for this last time.
+pub fn ahead(last: u64) -> u64 {
+    last.saturating_add(HybridClock::time_of(AHEAD_MS))
+}
+
+/// Why the mark could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum ClockMarkError {
+    #[error("cannot use {path}: {error}; {}", advice(error))]
+    Io { path: PathBuf, error: io::Error },
+    #[error("{path} is not a clock mark of this version: {REPLACE_NODE}")]
+    Malformed { path: PathBuf },
+    #[error("{path} belongs to node {found}; this is node {node}: give each node its own data directory")]
+    OtherNode { path: PathBuf, found: NodeId, node: NodeId },
+    #[error("run {run:x} has been used before; a run's random bits have to be drawn anew for each process")]
+    RunReused { run: u64 },
+}
+
+/// A mark on disk, always ahead of the times that were given out, with the wall clock when it was
+/// set.
+///
+/// A restarted node uses the wall clock, which is past its earlier times. It continues above the
+/// mark only if the wall clock was set back to before the mark was written. The mark is a minute
+/// ahead, so for that minute the stamps would not show which of two grants is older.
+#[derive(Debug)]
+pub struct ClockMark {
+    path: PathBuf,
+    node: NodeId,
+    run: u64,
+    durable: u64,
+}
+
+impl ClockMark {
+    /// Opens or creates the mark in a directory, and sets it ahead. Returns it with the clock to
+    /// start from.
+    pub fn open(
+        disk: &dyn Disk,
+        directory: &Path,
+        node: NodeId,
+        run: u64,
+        wall_ms: u64,
+    ) -> Result<(Self, HybridClock), ClockMarkError> {
+        let path = directory.join("clock");
+        let io = |error| ClockMarkError::Io { path: path.clone(), error };
+        disk.create_directory(directory).map_err(io)?;
+        let former = match disk.read(&path) {
+            Ok(bytes) => Some(
+                parse(&String::from_utf8_lossy(&bytes))
+                    .ok_or_else(|| ClockMarkError::Malformed { path: path.clone() })?,
+            ),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(io(error)),
+        };
+        let mut start = HybridClock::time_of(wall_ms);
+        let mut floor = start;
+        if let Some(former) = former {
+            if former.node != node {
+                return Err(ClockMarkError::OtherNode { path, found: former.node, node });
+            }
+            // A run that numbered its operations twice would make two grants with one id.
+            if former.run == run {
+                return Err(ClockMarkError::RunReused { run });
+            }
+            floor = floor.max(former.ahead);
+            if wall_ms < former.wall_ms {
+                start = floor;
+            }
+        }
+        let hlc = HybridClock::above(start);
+        let mut mark = Self { path: path.clone(), node, run, durable: floor };
+        match mark.raise(disk, hlc.last(), wall_ms) {
+            Err(error) if !is_disk_full(&error) => Err(io(error)),
+            // `ap` starts on a full disk, and tries again while it runs.
+            Ok(()) | Err(_) => Ok((mark, hlc)),
+        }
+    }
+
+    /// Returns up to where times may be given out.
+    pub fn durable(&self) -> u64 {
+        self.durable
+    }
+
+    /// Sets the mark ahead of this time, and of where it was. It is on disk when this returns.
+    pub fn raise(&mut self, disk: &dyn Disk, last: u64, wall_ms: u64) -> io::Result<()> {
+        let ahead = ahead(last).max(self.durable.saturating_add(HybridClock::time_of(1)));
+        let text = format!("quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n", self.node, self.run);
+        disk.replace(&self.path, text.as_bytes())?;
+        self.durable = ahead;
+        Ok(())
+    }
+}
+
+/// The mark as it was found on disk.
+struct StoredMark {
+    node: NodeId,
+    run: u64,
+    ahead: u64,
+    /// The wall clock when the mark was set.
+    wall_ms: u64,
+}
+
+fn parse(text: &str) -> Option<StoredMark> {
+    let rest = text.strip_prefix("quorate-clock 2 ")?.strip_suffix('\n')?;
+    let mut parts = rest.split(' ').map(|part| u64::from_str_radix(part, 16).ok());
+    let mut next = || parts.next().flatten();
+    let former = StoredMark { node: next()?, run: next()?, ahead: next()?, wall_ms: next()? };
+    parts.next().is_none().then_some(former)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use quorate_gossip::Now;
+
+    use super::*;
+    use crate::world::system_disk::SystemDisk;
+
+    fn at(ms: u64, wall_ms: u64) -> Now {
+        Now { ms, wall_ms }
+    }
+
+    #[test]
+    fn a_restarted_node_goes_on_above_its_former_times() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut mark, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, 10, 1_000_000).unwrap();
+        let last = hlc.stamp(at(50_000, 1_050_000));
+        assert!(is_due(last, mark.durable()));
+        mark.raise(&SystemDisk, last, 1_050_000).unwrap();
+        let last = hlc.stamp(at(100_000, 1_100_000));
+        // The wall clock is a quarter of an hour back after the restart.
+        let (_, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, 11, 1_000).unwrap();
+        assert!(hlc.stamp(at(0, 1_000)) > last);
+    }
+
+    #[test]
+    fn a_restarted_node_does_not_run_ahead_of_the_wall_clock() {
+        let directory = tempfile::tempdir().unwrap();
+        for (run, wall_ms) in [(10, 1_000_000), (11, 1_000_500), (12, 1_000_500), (13, 1_001_000)] {
+            let (_, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, run, wall_ms).unwrap();
+            assert_eq!(hlc.stamp(at(1, wall_ms + 1)), HybridClock::time_of(wall_ms + 1));
+        }
+    }
+
+    #[test]
+    fn a_mark_that_is_not_ours_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        ClockMark::open(&SystemDisk, directory.path(), 1, 10, 0).unwrap();
+        assert!(matches!(
+            ClockMark::open(&SystemDisk, directory.path(), 2, 11, 0),
+            Err(ClockMarkError::OtherNode { found: 1, node: 2, .. })
+        ));
+        assert!(matches!(
+            ClockMark::open(&SystemDisk, directory.path(), 1, 10, 0),
+            Err(ClockMarkError::RunReused { run: 10 })
+        ));
+        fs::write(directory.path().join("clock"), "quorate-clock 2 1 a 7").unwrap();
+        assert!(matches!(
+            ClockMark::open(&SystemDisk, directory.path(), 1, 12, 0),
+            Err(ClockMarkError::Malformed { .. })
+        ));
+    }
+}
