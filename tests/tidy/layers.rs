@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::{Breach, Source, assert_none, read, sources};
+use super::{Breach, Source, assert_none, product_sources, read};
 
 /// The layers of the crates, and which layers of its crate each may import.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -196,7 +196,7 @@ fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
 
 #[test]
 fn imports_point_downwards() {
-    assert_none(sources("src").iter().flat_map(breaches).collect());
+    assert_none(product_sources("src").iter().flat_map(breaches).collect());
 }
 
 /// Returns all packages that a package needs with any feature, by `Cargo.lock`.
@@ -225,7 +225,7 @@ fn neither_client_nor_referee_needs_the_server_or_its_libraries() {
 #[test]
 fn files_import_each_other_only_in_the_known_cycles() {
     let known = KNOWN_CYCLES.iter().map(|(files, _)| files.iter().map(ToString::to_string).collect::<Vec<_>>());
-    assert_eq!(cycles(&sources("src")), known.collect());
+    assert_eq!(cycles(&product_sources("src")), known.collect());
 }
 
 #[test]

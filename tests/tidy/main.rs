@@ -69,6 +69,13 @@ pub fn sources(dir: &str) -> Vec<Source> {
     found
 }
 
+/// Returns the Rust files below a directory that are not in a `tests` directory.
+pub fn product_sources(dir: &str) -> Vec<Source> {
+    let mut found = sources(dir);
+    found.retain(|source| !source.file.iter().any(|part| part == "tests"));
+    found
+}
+
 /// Fails with one line for each breach.
 pub fn assert_none(breaches: Vec<Breach>) {
     let lines = breaches.iter().map(|breach| format!("{}:{}: {}", breach.file.display(), breach.line, breach.what));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-use super::{Breach, Source, assert_none, read, root, sources};
+use super::{Breach, Source, assert_none, product_sources, read, root, sources};
 
 const FILE_LINES_MAX: usize = 700;
 const COMMENT_COLUMNS_MAX: usize = 100;
@@ -157,7 +157,7 @@ fn every_file_keeps_the_rules() {
 #[test]
 fn public_types_have_names_of_their_own_in_each_crate() {
     for directory in ["src/api", "src/gossip", "src/client", "src/server", "src/check", "src/referee", "src/cli"] {
-        assert_none(defined_twice(&sources(directory)));
+        assert_none(defined_twice(&product_sources(directory)));
     }
 }
 
