@@ -49,6 +49,13 @@ mod room;
 mod service;
 mod world;
 
+#[cfg(test)]
+mod tests;
+
+// The simulation shares `tests/clusters/` with the unit tests, so those files name this crate.
+#[cfg(test)]
+extern crate self as quorate_server;
+
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
 pub use crate::net::identity::{RELEASE, Versions};

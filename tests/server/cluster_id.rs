@@ -6,11 +6,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Call, Cause, Client, Filter, Mode, WatchUpdate};
-use test_support::{temporary, until};
+use test_support::stream::Stream;
+use test_support::{raw, temporary, until};
 
 use super::cli::stdout;
-use super::http::raw;
-use super::http::stream::Stream;
 use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 use super::security::new_credential;
 

@@ -11,11 +11,10 @@ use std::time::Duration;
 use quorate_server::{Rights, create_credential};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use test_support::{temporary, until};
+use test_support::{raw, temporary, until};
 
 use super::agent::support::{self as agent, Agent};
 use super::cli::{expect, run};
-use super::http::raw;
 use super::nodes::{Nodes, QUORATE, stderr};
 
 /// A running `quorate dev`, and what it has printed.

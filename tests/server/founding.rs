@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use test_support::stream::Stream;
 use test_support::until;
 
-use super::http::stream::Stream;
 use super::nodes::{Nodes, free_port, http, listing, quorate, stderr};
 
 fn register(nodes: &Nodes, at: usize, name: &str) {

@@ -12,10 +12,10 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use quorate_server::internals::raft::{Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal};
 use test_support::certificates::Authority;
 use test_support::temporary;
-use test_support::test_world;
 
 use super::nodes::{Nodes, QUORATE, free_port, http};
 use super::security::{SingleNode, new_credential};
+use crate::clusters::test_world;
 
 /// Returns the exit code and the printed line.
 fn health(args: &[&str], configuration: &[(&str, &str)]) -> (i32, String) {

@@ -34,11 +34,11 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
 use test_support::temporary;
-use test_support::test_world;
 use tokio::time::{sleep, timeout};
 
 use self::cgroups::ConfinedNodes;
 use super::nodes::{Nodes, quorate};
+use crate::clusters::test_world;
 
 /// How long the nodes may take to serve again afterwards.
 const SOON: Duration = Duration::from_secs(5);
@@ -426,7 +426,7 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
         Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed)).await.unwrap()
     });
     let seeds = peers.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>();
-    runtime.block_on(test_support::clusters::join_as_learner(&member, &seeds));
+    runtime.block_on(crate::clusters::join_as_learner(&member, &seeds));
 
     let until = Instant::now() + Duration::from_secs(seconds);
     let rng = |part: u64| StdRng::seed_from_u64(seed * 1_000 + part);

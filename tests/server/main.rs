@@ -13,6 +13,8 @@ mod cli;
 mod cli_streams;
 mod client;
 mod cluster_id;
+#[path = "../clusters/mod.rs"]
+mod clusters;
 mod connections;
 #[cfg(target_os = "linux")]
 mod curl_recipes;
@@ -32,13 +34,13 @@ mod fair_shares;
 #[cfg(target_os = "linux")]
 mod firewall;
 mod founding;
+mod full_disk;
 mod health;
 #[cfg(target_os = "linux")]
 mod health_endpoint;
 mod hidden_entries;
 mod holders;
 mod hostile;
-mod http;
 mod ill_nodes;
 mod keep_meta;
 mod large_pages;

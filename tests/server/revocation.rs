@@ -9,10 +9,9 @@ use std::time::Duration;
 use quorate_client::{Client, PermitLoss, Semaphore};
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
-use test_support::{temporary, until};
+use test_support::stream::Stream;
+use test_support::{raw, temporary, until};
 
-use super::http::raw;
-use super::http::stream::Stream;
 use super::nodes::Nodes;
 
 /// A token as the value of an `Authorization` header, and its line for the file.

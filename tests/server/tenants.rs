@@ -7,9 +7,8 @@ use std::process::Command;
 use futures_util::future::join_all;
 use quorate_server::{Rights, create_credential};
 use serde_json::{Value, json};
-use test_support::{temporary, until};
+use test_support::{raw, temporary, until};
 
-use super::http::raw;
 use super::nodes::{Nodes, QUORATE, stderr};
 
 /// The access token of a credential at one server.

@@ -3,11 +3,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use test_support::stream::Stream;
 use test_support::until;
 use tokio::time::timeout;
 
 use super::cli::run;
-use super::http::stream::Stream;
 use super::nodes::{Nodes, http};
 
 const SOON: Duration = Duration::from_secs(60);

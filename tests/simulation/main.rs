@@ -12,10 +12,13 @@
 //! - [`lifecycle`]: random starts and replacements, in which only one cluster may ever serve
 //! - [`recipes`]: the client's semaphore, shards and configuration under random faults
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
+//! - [`clusters`]: nodes of one mode, whose registries some of those tests call directly
 //! - [`flaws`]: planted flaws, which all this has to find
 
 mod candidates;
 mod cluster;
+#[path = "../clusters/mod.rs"]
+mod clusters;
 mod failover;
 mod flaws;
 mod full_registry;

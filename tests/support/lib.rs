@@ -1,12 +1,16 @@
 //! Helpers that the tests and benchmarks share.
+//!
+//! This crate must not depend on the server: the server's unit tests use it, and would see a second
+//! copy of the server's types. Shared helpers that need the server are in `tests/clusters/`.
 
 pub mod browser;
 pub mod certificates;
-pub mod clusters;
 #[path = "../../src/check/tests/generated_histories.rs"]
 pub mod generated_histories;
-pub mod memory_registry;
+pub mod inbox;
+pub mod own_process;
 pub mod porcupine;
+pub mod raw;
 pub mod stream;
 
 use std::io::Write;
@@ -42,9 +46,4 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
         assert!(Instant::now() < deadline, "waited in vain until {what}");
         std::thread::sleep(POLL_PERIOD);
     }
-}
-
-/// Returns the real world for a node within a test's process. A fatal error fails the test.
-pub fn test_world() -> quorate_server::World {
-    quorate_server::World::system().on_fatal(|line| panic!("{line}"))
 }

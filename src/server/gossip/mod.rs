@@ -20,6 +20,9 @@ mod tasks;
 mod waiters;
 mod watch;
 
+#[cfg(test)]
+mod tests;
+
 pub use node::{GossipConfig, GossipNode, GossipStartError, start};
 #[cfg(feature = "flaws")]
 pub use quorate_gossip::{GossipFlaws, LeaseFlaw};

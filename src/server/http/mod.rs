@@ -42,6 +42,9 @@ mod serve;
 mod socket;
 mod watch;
 
+#[cfg(test)]
+mod tests;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 

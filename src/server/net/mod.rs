@@ -25,3 +25,6 @@ pub mod peers;
 pub mod rpc;
 pub mod tls;
 mod unproven;
+
+#[cfg(test)]
+pub mod tests;

@@ -58,6 +58,9 @@ pub mod trim;
 pub mod types;
 pub mod watch;
 
+#[cfg(test)]
+mod tests;
+
 pub use leadership::Timing;
 pub use log::durable::RaftStartError;
 pub use node::{RaftConfig, RaftNode};

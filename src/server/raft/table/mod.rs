@@ -19,6 +19,9 @@ mod packed;
 mod queries;
 mod rows;
 
+#[cfg(test)]
+mod tests;
+
 use std::slice;
 
 use charges::{Charges, with_overhead};

@@ -9,10 +9,10 @@ use quorate_api::{
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
-use test_support::clusters::gossip::{Cluster, create_lease, granted, join, register, soon, unregister, whereis};
 use test_support::{text, variants};
 use tokio::time::Instant;
 
+use crate::clusters::gossip::{Cluster, create_lease, granted, join, register, soon, unregister, whereis};
 use crate::scenarios::{simulated, world_of};
 
 async fn batch(cluster: &Cluster, node: u64, actions: Vec<Action>, acks: usize) -> Reply<Vec<Outcome>> {

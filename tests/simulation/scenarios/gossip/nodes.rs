@@ -9,9 +9,9 @@ use quorate_api::{
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
-use test_support::clusters::gossip::{Cluster, granted, join, register, soon, unregister, whereis};
 use tokio::time::Instant;
 
+use crate::clusters::gossip::{Cluster, granted, join, register, soon, unregister, whereis};
 use crate::scenarios::{simulated, world_of};
 
 #[test]

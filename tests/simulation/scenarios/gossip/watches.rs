@@ -11,13 +11,11 @@ use quorate_api::{
 use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
-use test_support::clusters::gossip::{
-    Cluster, WATCH_HISTORY, create_lease, granted, join, names, register, soon, unregister,
-};
 use test_support::text;
 use test_support::view::{View, kind};
 use tokio::time::Instant;
 
+use crate::clusters::gossip::{Cluster, WATCH_HISTORY, create_lease, granted, join, names, register, soon, unregister};
 use crate::machines::Process;
 use crate::scenarios::{raft, simulated, world_of};
 

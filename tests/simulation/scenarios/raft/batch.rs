@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use quorate_api::{Action, Outcome, Refusal, Revision, Token};
 use quorate_server::internals::{CommandFailure, Registry};
-use test_support::clusters::raft::{command_call, count_names, register, with_meta};
 use tokio::time::Instant;
 
 use super::start;
+use crate::clusters::raft::{command_call, count_names, register, with_meta};
 use crate::scenarios::simulated;
 
 #[test]

@@ -5,10 +5,10 @@ use std::time::Duration;
 use quorate_api::{Answer, Consistency, FailureReason, Outcome, Query, Refusal, Revision};
 use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry};
-use test_support::clusters::raft::{command_call, is_granted, query_call, register, timing, whereis_in};
 use tokio::time::Instant;
 
 use super::start;
+use crate::clusters::raft::{command_call, is_granted, query_call, register, timing, whereis_in};
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

@@ -8,10 +8,10 @@ use openraft::raft::AppendEntriesRequest;
 use quorate_server::internals::net::{NodeInfo, Purpose};
 use quorate_server::internals::raft::{Barrier, RaftConfig, RaftResponse, Timing, Vote, rpc};
 use quorate_server::internals::world::DiskFile;
-use test_support::clusters::raft::timing;
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
+use crate::clusters::raft::timing;
 use crate::machines::wait_for;
 use crate::scenarios::simulated;
 

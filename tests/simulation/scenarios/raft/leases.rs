@@ -11,11 +11,11 @@ use quorate_api::{
 use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
-use test_support::clusters::raft::{Cluster, command_call};
-use test_support::clusters::raft_leases::{KeepAliveResult, create, execute, id, keep, keep_all, status};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
+use crate::clusters::raft::{Cluster, command_call};
+use crate::clusters::raft_leases::{KeepAliveResult, create, execute, id, keep, keep_all, status};
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

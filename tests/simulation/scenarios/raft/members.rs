@@ -6,10 +6,10 @@ use std::time::Duration;
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
 use quorate_server::internals::raft::{ClusterMember, RaftConfig};
 use quorate_server::internals::{ChangeRefusal, CommandFailure, MembershipChange, MembershipOutcome};
-use test_support::clusters::raft::{ChangeResult, Cluster, addition, change, change_members, command_call};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
+use crate::clusters::raft::{ChangeResult, Cluster, addition, change, change_members, command_call};
 use crate::scenarios::simulated;
 
 fn voters(cluster: &Cluster, at: NodeId) -> BTreeSet<NodeId> {

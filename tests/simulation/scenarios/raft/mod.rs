@@ -11,9 +11,9 @@ mod votes;
 mod watch_cluster;
 
 use quorate_server::internals::raft::RaftConfig;
-use test_support::clusters::raft::Cluster;
 
 use super::world_of;
+use crate::clusters::raft::Cluster;
 use crate::machines::Process;
 
 pub async fn start(test: &Process, count: u64) -> Cluster {

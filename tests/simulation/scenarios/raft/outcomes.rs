@@ -11,10 +11,10 @@ use quorate_api::{
 };
 use quorate_server::internals::raft::{RaftNode, RaftRegistry};
 use quorate_server::internals::{CommandFailure, Registry};
-use test_support::clusters::raft::{command_call, query_call, register, timing, whereis};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
+use crate::clusters::raft::{command_call, query_call, register, timing, whereis};
 use crate::scenarios::simulated;
 
 fn unregister(name: &str) -> Action {

@@ -9,11 +9,11 @@ use quorate_api::{
 use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::raft::RaftConfig;
 use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStream};
-use test_support::clusters::raft::{Cluster, command_call, register};
-use test_support::clusters::raft_watches::{Reader, TIMEOUT, begin, fold, names, next, number, revision};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
+use crate::clusters::raft::{Cluster, command_call, register};
+use crate::clusters::raft_watches::{Reader, TIMEOUT, begin, fold, names, next, number, revision};
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

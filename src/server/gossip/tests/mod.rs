@@ -1,0 +1,70 @@
+//! Whole nodes of `ap` over real links and disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_api::FailureReason;
+use test_support::temporary;
+use tokio::time::Instant;
+
+use crate::gossip::{self, GossipConfig, GossipFlaws};
+use crate::registry::{CommandOptions, Registry};
+use crate::tests::clusters::gossip::{Cluster, bind, granted, register, soon};
+use crate::tests::clusters::test_world;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_alone_serves_at_once() {
+    let directory = temporary();
+    let links = bind(&test_world(), 1, 7, "127.0.0.1:0").await;
+    let nobody = "127.0.0.1:9".to_owned();
+    let peers = BTreeMap::from([(1, links.local_addr().to_string()), (2, nobody)]);
+    let node = gossip::start(GossipConfig::new(1, peers, directory.path().to_owned()), links).await.unwrap();
+    let began = Instant::now();
+    while node.registry.ready(soon()).await.is_err() {
+        assert!(began.elapsed() < Duration::from_secs(1));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let call = CommandOptions { acks: 2, ..CommandOptions::new(soon()) };
+    let reply = node.registry.execute(register("x", "o"), &call).await.unwrap();
+    assert_eq!(reply.provenance.acks, Some((1, 2)), "fewer than asked for, and no failure");
+    assert_eq!(reply.provenance.peers, Some((0, 1)));
+    node.stop().await;
+}
+
+/// Until it has its peers' state, a node knows of no conflict. That says nothing about the cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
+    let directory = temporary();
+    let links = bind(&test_world(), 1, 7, "127.0.0.1:0").await;
+    let peers = BTreeMap::from([(1, links.local_addr().to_string())]);
+    let config = GossipConfig { is_joining: true, ..GossipConfig::new(1, peers.clone(), directory.path().to_owned()) };
+    let node = gossip::start(config, links).await.unwrap();
+    let record = "1.1.1".parse().unwrap();
+    assert_eq!(node.conflicts(None, 10), Err(FailureReason::Starting));
+    assert_eq!(node.acknowledge(&record), Err(FailureReason::Starting));
+    node.set_members(peers, BTreeSet::new());
+    let began = Instant::now();
+    while node.registry.ready(soon()).await.is_err() {
+        assert!(began.elapsed() < Duration::from_secs(10));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    assert_eq!(node.conflicts(None, 10), Ok(Vec::new()));
+    assert_eq!(node.acknowledge(&record), Ok(false));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clock_mark_that_cannot_be_written_is_not_tried_again_with_every_write() {
+    let cluster = Cluster::start(1, GossipFlaws::default()).await;
+    let directory = cluster.directory.path().join("1/ap");
+    std::fs::remove_dir_all(&directory).unwrap();
+    cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
+    granted(cluster.register(1, "first", "o").await);
+    std::fs::create_dir(&directory).unwrap();
+    granted(cluster.register(1, "second", "o").await);
+    assert!(!directory.join("clock").exists());
+    cluster.clock.ahead_ms.store(200_000, Ordering::Relaxed);
+    granted(cluster.register(1, "third", "o").await);
+    assert!(directory.join("clock").exists());
+}

@@ -1,0 +1,252 @@
+//! Admission: credentials, connections and their timeouts, host names, and malformed requests.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use quorate_api::Mode;
+use test_support::raw;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::limits::{LONG, long_list, unread};
+use super::support::{Scripted, Server, reference, state, with_credentials};
+use crate::budget::ConnectionLimits;
+use crate::http::{ServeOptions, router, serve_with};
+use crate::service::Credentials;
+use crate::{Rights, create_credential};
+
+const SOON: Duration = Duration::from_secs(20);
+
+fn credential(name: &str) -> (String, String) {
+    let rights = Rights { name: name.parse().unwrap(), read: vec![String::new()], write: vec![], admin: false };
+    let created = create_credential(&rights);
+    (created.token, created.line)
+}
+
+#[tokio::test]
+async fn without_a_credential_only_health_and_the_description_are_answered() {
+    let (token, line) = credential("team");
+    let (next, next_line) = credential("next");
+    let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
+    let server =
+        Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials.clone()))).await;
+    let get = async |path: &str, headers: &[(&str, &str)]| raw::send(server.addr, "GET", path, headers, b"").await;
+    // The `ap` registry here is starting, and any caller may know that.
+    for (open, status) in
+        [("/", 200), ("/livez", 200), ("/readyz", 503), ("/readyz?mode=cp", 200), ("/openapi.json", 200)]
+    {
+        assert_eq!(get(open, &[]).await.status, status, "{open}");
+    }
+    // The live page's policy names the nodes only to those who may know them.
+    let page = get("/", &[]).await;
+    assert_eq!(page.header("x-frame-options"), Some("DENY"));
+    let policy = page.header("content-security-policy").unwrap();
+    assert!(
+        policy.starts_with("default-src 'none'") && policy.ends_with("connect-src 'self' http: https:"),
+        "{policy}"
+    );
+    let bearer = format!("Bearer {token}");
+    for path in ["/v1/cp/names", "/v1/cp/names/x", "/v1/cluster", "/v1/faults", "/metrics", "/nowhere", "/livez/x"] {
+        let answer = get(path, &[]).await;
+        assert_eq!((answer.status, answer.code().as_str()), (401, "unauthorized"), "{path}");
+        assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
+        assert_ne!(get(path, &[("Authorization", &bearer)]).await.status, 401, "{path}");
+    }
+    for wrong in
+        ["Bearer", "Bearer ", "Basic dTpw", &bearer[..bearer.len() - 1], &format!("{bearer}0"), &token, "Bearer \u{e9}"]
+    {
+        let answer = get("/v1/cp/names", &[("Authorization", wrong)]).await;
+        assert_eq!(answer.code(), "unauthorized", "{wrong}");
+        assert_eq!(answer.header("www-authenticate"), Some("Bearer error=\"invalid_token\""));
+    }
+    let twice = get("/v1/cp/names", &[("Authorization", &bearer), ("Authorization", &bearer)]).await;
+    assert_eq!(twice.status, 401);
+    let lower = format!("bearer {token}");
+    assert_eq!(get("/v1/cp/names", &[("authorization", &lower)]).await.status, 200);
+    // A command that was not admitted has certainly not been applied.
+    let put = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
+    assert_eq!((put.status, put.json()["outcome"].as_str()), (401, Some("not_applied")));
+    // A browser asks before it shows anything.
+    let asks = [("Origin", "https://console.example"), ("Access-Control-Request-Method", "PUT")];
+    assert_eq!(raw::send(server.addr, "OPTIONS", "/v1/cp/names/x", &asks, b"").await.status, 204);
+    credentials.store(Arc::new(Credentials::parse(&next_line).unwrap()));
+    assert_eq!(get("/v1/cp/names", &[("Authorization", &bearer)]).await.status, 401);
+    assert_eq!(get("/v1/cp/names", &[("Authorization", &format!("Bearer {next}"))]).await.status, 200);
+}
+
+/// Reads until the server closes the connection, and returns the number of bytes. Panics on
+/// timeout.
+async fn drained(stream: &mut TcpStream) -> usize {
+    let mut all = Vec::new();
+    let _ = timeout(SOON, stream.read_to_end(&mut all)).await.expect("the server holds the connection");
+    all.len()
+}
+
+fn short_timeouts() -> ServeOptions {
+    let timeout = Duration::from_millis(300);
+    ServeOptions {
+        handshake_timeout: timeout,
+        head_timeout: timeout,
+        answer_timeout: timeout,
+        ..ServeOptions::default()
+    }
+}
+
+#[tokio::test]
+async fn slow_request_headers_time_out() {
+    let server = Server::start_with(short_timeouts(), router(reference())).await;
+    for sent in ["", "GET /liv", "GET /livez HTTP/1.1\r\nHost: x\r\n"] {
+        let mut stream = TcpStream::connect(server.addr).await.unwrap();
+        let begun = Instant::now();
+        // Byte by byte, so that there is always a little progress.
+        for byte in sent.bytes() {
+            if stream.write_all(&[byte]).await.is_err() {
+                break;
+            }
+            sleep(Duration::from_millis(30)).await;
+        }
+        drained(&mut stream).await;
+        assert!(begun.elapsed() < SOON);
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_tls_handshake_times_out() {
+    let key = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+    let config = tokio_rustls::rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![key.cert.der().clone()], key.signing_key.into())
+        .unwrap();
+    let tls = Some(Arc::new(ArcSwap::from_pointee(config)));
+    let server = Server::start_with(ServeOptions { tls, ..short_timeouts() }, router(reference())).await;
+    for sent in [&b""[..], b"\x16\x03\x01\x02\x00\x01"] {
+        let mut stream = TcpStream::connect(server.addr).await.unwrap();
+        stream.write_all(sent).await.unwrap();
+        assert_eq!(drained(&mut stream).await, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_long_answer_is_not_held_for_a_caller_who_does_not_read() {
+    for (options, whole) in [(short_timeouts(), false), (ServeOptions::default(), true)] {
+        let server = Server::start_with(options, router(state(long_list(), Scripted::new(Mode::Ap)))).await;
+        let mut stream = unread(server.addr).await;
+        sleep(Duration::from_secs(2)).await;
+        let came = drained(&mut stream).await;
+        // The control: with enough time a slow reader gets the whole answer.
+        assert_eq!(came > LONG, whole, "{came}");
+    }
+}
+
+#[tokio::test]
+async fn connections_beyond_the_limit_get_429() {
+    let limits = ConnectionLimits { admitted: 2, ..ConnectionLimits::default() };
+    let server = Server::start_with(ServeOptions { limits, ..ServeOptions::default() }, router(reference())).await;
+    let mut held = Vec::new();
+    for _ in 0..2 {
+        let mut stream = TcpStream::connect(server.addr).await.unwrap();
+        stream.write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        assert_eq!(timeout(SOON, stream.read_u8()).await.unwrap().unwrap(), b'H');
+        held.push(stream);
+    }
+    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
+    assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
+    assert_eq!((answer.header("retry-after"), answer.header("connection")), (Some("1"), Some("close")));
+    // With the same answer here, a supervisor would kill a healthy node.
+    for _ in 0..30 {
+        assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
+    }
+    held.pop();
+    let begun = Instant::now();
+    while raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status != 200 {
+        assert!(begun.elapsed() < SOON);
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Returns a non-loopback address of this machine, if it has one.
+fn own_address() -> Option<IpAddr> {
+    let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+    // Sends nothing.
+    socket.connect("192.0.2.1:9").ok()?;
+    Some(socket.local_addr().unwrap().ip()).filter(|own| !own.is_loopback())
+}
+
+/// Returns the status of a GET with this `Host` header.
+async fn get_as(addr: SocketAddr, host: &str, path: &str) -> u16 {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    raw::exchange(addr, request.as_bytes()).await.status
+}
+
+#[tokio::test]
+async fn a_web_page_reads_nothing_through_dns_rebinding() {
+    let mut known = reference();
+    known.allow_origins = vec!["https://evil.example".to_owned()];
+    known.allow_hosts = vec!["console.example".to_owned()];
+    let server = Server::start_with(ServeOptions::default(), router(known)).await;
+    let port = server.addr.port();
+    for host in ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example", "EVIL.example."] {
+        for path in ["/v1/cp/names", "/v1/cluster/backup", "/v1/cluster"] {
+            assert_eq!(get_as(server.addr, &format!("{host}:{port}"), path).await, 403, "{host}{path}");
+        }
+    }
+    for host in ["localhost", "127.0.0.1", "[::1]", "node-1", "a.localhost", "console.example", "Console.Example:8443"]
+    {
+        assert_eq!(get_as(server.addr, host, "/v1/cp/names").await, 200, "{host}");
+    }
+    // It may also be pointed at the address by which other machines reach this one.
+    if let Some(own) = own_address() {
+        let (stop, stopped) = oneshot::channel::<()>();
+        let listener = TcpListener::bind((own, 0)).await.unwrap();
+        let at = listener.local_addr().unwrap();
+        tokio::spawn(serve_with(ServeOptions::default(), listener, router(reference()), async {
+            let _ = stopped.await;
+        }));
+        assert_eq!(get_as(at, "evil.example", "/v1/cp/names").await, 403);
+        assert_eq!(get_as(at, &at.to_string(), "/v1/cp/names").await, 200);
+        drop(stop);
+    }
+    // If the server requires credentials, the page has none.
+    let (_, line) = credential("team");
+    let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
+    let server = Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials))).await;
+    assert_eq!(get_as(server.addr, "registry.example", "/v1/cp/names").await, 401);
+}
+
+#[tokio::test]
+async fn malformed_headers_are_refused_and_do_not_affect_other_callers() {
+    let server = Server::start_with(ServeOptions::default(), router(reference())).await;
+    let long = "x".repeat(100_000);
+    let many = (0..500).map(|at| format!("h{at}: v\r\n")).collect::<String>();
+    let heads: [Vec<u8>; 9] = [
+        format!("GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nX-Long: {long}\r\n\r\n").into(),
+        format!("GET /v1/cp/names?prefix={long} HTTP/1.1\r\nHost: x\r\n\r\n").into(),
+        format!("GET /v1/cp/names HTTP/1.1\r\nHost: x\r\n{many}\r\n").into(),
+        b"GET /v1/cp/names HTTP/1.1\r\nHost: \xff\xfe\r\nOrigin: \xff\r\nAuthorization: Bearer \xff\r\n\r\n".to_vec(),
+        b"GET /v1/cp/names/%ff%fe HTTP/1.1\r\nHost: x\r\nIf-Match: \xff\r\n\r\n".to_vec(),
+        b"GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nBad\x00Name: v\r\n\r\n".to_vec(),
+        b"PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999999999999999\r\n\r\n".to_vec(),
+        b"PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n".to_vec(),
+        b"\xff\xfe\xfd\r\n\r\n".to_vec(),
+    ];
+    for head in heads {
+        let mut stream = TcpStream::connect(server.addr).await.unwrap();
+        let _ = stream.write_all(&head).await;
+        let mut answer = Vec::new();
+        let mut piece = [0; 4096];
+        // An answer, or the end of the connection; never silence.
+        if let Ok(read) = timeout(SOON, stream.read(&mut piece)).await.expect("an answer") {
+            answer.extend_from_slice(&piece[..read]);
+        }
+        let status = String::from_utf8_lossy(&answer).get(9..12).unwrap_or("400").parse::<u16>().unwrap();
+        assert!((400..500).contains(&status), "{}: {status}", String::from_utf8_lossy(&head[..head.len().min(80)]));
+        assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
+    }
+}

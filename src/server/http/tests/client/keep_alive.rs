@@ -1,0 +1,238 @@
+//! Automatic keep-alives of a lease, against scripted servers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{
+    Action, Answer, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason, Holder,
+    KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, Refusal, Reply, Revision, Token,
+    UnixMillis,
+};
+use quorate_client::{Call, Client, Lease, LeaseLoss, NameLoss};
+use tokio::time::{sleep, timeout};
+
+use crate::http::tests::support::{Asked, Scripted, Server, state};
+use crate::registry::{CommandFailure, KeepAlive};
+
+const SOON: Duration = Duration::from_secs(30);
+const TTL: Duration = Duration::from_secs(3);
+
+fn reply<T>(mode: Mode, value: T) -> Reply<T> {
+    let revision = Revision::parse(mode, "7").unwrap();
+    Reply { value, revision, provenance: Provenance::default() }
+}
+
+fn unsure<T>(value: T) -> Reply<T> {
+    Reply { provenance: Provenance { is_sure: Some(false), ..Provenance::default() }, ..reply(Mode::Ap, value) }
+}
+
+fn token(number: u64) -> Token {
+    Token::Ap(ApToken { hlc: number, node: 1, run: 1, number })
+}
+
+fn entry(owner: &str) -> Entry {
+    Entry {
+        holder: Holder::Owner("billing".parse().unwrap(), owner.parse().unwrap()),
+        meta: Meta::empty(),
+        lease: None,
+        token: token(5),
+        revision: Revision::Ap("5".into()),
+        node: 1,
+        since: UnixMillis(1_600_000_000_000),
+        hidden: false,
+    }
+}
+
+/// Returns the answer for a lease that holds nothing.
+fn kept() -> KeepAliveReply {
+    KeepAliveReply { expires_in_ms: TTL.as_millis() as u64, ..KeepAliveReply::default() }
+}
+
+async fn server(registry: &Arc<Scripted>) -> Server {
+    let other = Scripted::new(if registry.mode == Mode::Cp { Mode::Ap } else { Mode::Cp });
+    Server::start(match registry.mode {
+        Mode::Cp => state(registry.clone(), other),
+        Mode::Ap => state(other, registry.clone()),
+    })
+    .await
+}
+
+fn says(registry: &Scripted, result: Result<KeepAliveReply, Refusal>) {
+    *registry.kept.lock().unwrap() = Ok(reply(registry.mode, vec![result]));
+}
+
+fn does(registry: &Scripted, outcome: Outcome) {
+    *registry.outcome.lock().unwrap() = Ok(reply(registry.mode, outcome));
+}
+
+fn client(registry: &Scripted, servers: &[&Server]) -> Client {
+    does(registry, Outcome::LeaseCreated { lease: "l1".parse().unwrap(), ttl_ms: TTL.as_millis() as u64 });
+    Client::builder().endpoints(servers.iter().map(|server| server.url())).mode(registry.mode).build().unwrap()
+}
+
+async fn lease(registry: &Scripted, servers: &[&Server]) -> Lease {
+    client(registry, servers).lease(TTL).await.unwrap()
+}
+
+/// Waits until the registry has received a matching request.
+async fn asked(registry: &Scripted, wanted: impl Fn(&Asked) -> bool) {
+    let found = async {
+        loop {
+            if registry.asked.lock().unwrap().as_ref().is_some_and(&wanted) {
+                return;
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(SOON, found).await.expect("no such request came");
+}
+
+#[tokio::test]
+async fn a_lease_without_keep_alives_is_lost_and_stays_lost() {
+    let registry = Scripted::new(Mode::Cp);
+    let server = server(&registry).await;
+    *registry.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
+    let lease = lease(&registry, &[&server]).await;
+    assert!(lease.is_held() && lease.remaining() <= TTL);
+    assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
+    assert!(!lease.is_held() && lease.remaining().is_zero());
+    says(&registry, Ok(kept()));
+    sleep(Duration::from_millis(50)).await;
+    assert!(!lease.is_held());
+}
+
+#[tokio::test]
+async fn a_lease_that_the_registry_has_ended_is_lost_at_once() {
+    let registry = Scripted::new(Mode::Cp);
+    let server = server(&registry).await;
+    for refusal in [Refusal::LeaseExpired, Refusal::LeaseUnknown, Refusal::LeaseForeign] {
+        says(&registry, Err(refusal));
+        let lease = lease(&registry, &[&server]).await;
+        assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Ended));
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
+    let (unaware, aware) = (Scripted::new(Mode::Ap), Scripted::new(Mode::Ap));
+    let servers = [server(&unaware).await, server(&aware).await];
+    says(&unaware, Err(Refusal::LeaseUnknown));
+    says(&aware, Ok(kept()));
+    let lease = client(&unaware, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
+    let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
+    let status = LeaseStatus { expires_in_ms: info.ttl_ms, info, entries: Vec::new(), next: None };
+    *aware.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Lease(status)));
+    asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id())).await;
+    assert!(lease.is_held());
+    // An unsure server may still hear of the lease, so it counts as lost only when its time is up.
+    *aware.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
+    assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
+}
+
+#[tokio::test]
+async fn a_single_lease_is_lost_when_another_server_is_sure_and_lacks_it_too() {
+    let (here, sure) = (Scripted::new(Mode::Ap), Scripted::new(Mode::Ap));
+    let servers = [server(&here).await, server(&sure).await];
+    *here.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
+    *sure.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Refused(Refusal::LeaseUnknown)));
+    let lease = client(&here, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
+    assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unknown));
+}
+
+/// Returns a lease that has taken `billing` over for `a`, with token 5.
+async fn lease_with_name(registry: &Arc<Scripted>, server: &Server) -> Lease {
+    says(registry, Ok(KeepAliveReply { digest: [token(5)].into_iter().collect(), ..kept() }));
+    let lease = lease(registry, &[server]).await;
+    let client = Client::builder().endpoints([server.url()]).mode(Mode::Ap).build().unwrap();
+    does(registry, Outcome::Granted { entry: entry("a"), hides: None });
+    lease.register_with(client.register("billing", "a").takeover()).await.unwrap();
+    lease
+}
+
+#[tokio::test]
+async fn an_unconfirmed_name_is_registered_again_and_lost_if_somebody_else_has_it() {
+    let registry = Scripted::new(Mode::Ap);
+    let server = server(&registry).await;
+    let lease = lease_with_name(&registry, &server).await;
+    does(&registry, Outcome::Refused(Refusal::NameTaken { current: entry("b") }));
+    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    let loss = timeout(SOON, lease.next_loss()).await.unwrap();
+    assert_eq!(loss, NameLoss::Taken { was: entry("a").holder, current: entry("b") });
+}
+
+#[tokio::test]
+async fn a_name_in_doubt_is_not_taken_over_again() {
+    let registry = Scripted::new(Mode::Ap);
+    let server = server(&registry).await;
+    let _lease = lease_with_name(&registry, &server).await;
+    *registry.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
+    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    asked(&registry, |asked| matches!(asked, Asked::Command(Action::Register { condition: Condition::Free, .. })))
+        .await;
+}
+
+#[tokio::test]
+async fn a_single_lease_does_not_register_an_unconfirmed_name_again() {
+    let registry = Scripted::new(Mode::Ap);
+    let server = server(&registry).await;
+    let client = client(&registry, &[&server]);
+    let lease = client.single_lease(TTL).await.unwrap();
+    // Another registration would succeed.
+    does(&registry, Outcome::Granted { entry: entry("a"), hides: None });
+    lease.register("billing", "a", "{}").await.unwrap();
+    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Unconfirmed { was: entry("a").holder }));
+}
+
+#[tokio::test]
+async fn a_lost_conflict_is_reported_once_and_acknowledged() {
+    let registry = Scripted::new(Mode::Ap);
+    let server = server(&registry).await;
+    let lease = lease_with_name(&registry, &server).await;
+    let contender = |owner: &str| Contender { owner: owner.parse().unwrap(), token: token(5), node: 1 };
+    let record = ConflictRecord {
+        id: "c1".parse().unwrap(),
+        name: "billing".parse().unwrap(),
+        loser: contender("a"),
+        winner: contender("b"),
+        at: UnixMillis(1_600_000_000_000),
+        acknowledged: false,
+    };
+    says(&registry, Ok(KeepAliveReply { lost: vec![record.clone()], ..kept() }));
+    let seen = |seen: &[&str]| {
+        let seen = seen.iter().map(|id| id.parse().unwrap()).collect::<Vec<_>>();
+        move |asked: &Asked| matches!(asked, Asked::KeepAlive(keep) if keep.seen == seen)
+    };
+    assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Conflict(record)));
+    asked(&registry, seen(&["c1"])).await;
+    says(&registry, Ok(kept()));
+    asked(&registry, seen(&[])).await;
+    assert!(timeout(Duration::from_millis(100), lease.next_loss()).await.is_err());
+    assert!(lease.is_held());
+}
+
+#[tokio::test]
+async fn a_closed_lease_is_revoked() {
+    let registry = Scripted::new(Mode::Cp);
+    let server = server(&registry).await;
+    says(&registry, Ok(kept()));
+    let lease = lease(&registry, &[&server]).await;
+    let id = lease.id();
+    does(&registry, Outcome::Ended(EndTime::Now));
+    assert_eq!(lease.close().await, Ok(EndTime::Now));
+    let last = registry.asked.lock().unwrap().clone();
+    assert_eq!(last, Some(Asked::Command(Action::RevokeLease { lease: id, by: None })));
+}
+
+#[tokio::test]
+async fn many_leases_are_kept_alive_in_one_call() {
+    let registry = Scripted::new(Mode::Cp);
+    let server = server(&registry).await;
+    let client = Client::builder().endpoints([server.url()]).build().unwrap();
+    let leases = ["l1", "l2"].map(|id| id.parse().unwrap());
+    let results = vec![Ok(kept()), Err(Refusal::LeaseExpired)];
+    *registry.kept.lock().unwrap() = Ok(reply(Mode::Cp, results.clone()));
+    assert_eq!(client.call(Call::keep_alive_each(client.mode(), &leases, &[])).await, Ok(results));
+    let wanted = KeepAlive { leases: leases.to_vec(), ..KeepAlive::default() };
+    assert_eq!(*registry.asked.lock().unwrap(), Some(Asked::KeepAlive(wanted)));
+}

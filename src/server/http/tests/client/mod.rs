@@ -1,0 +1,5 @@
+//! The Rust client against this API, in front of scripted registries.
+
+mod keep_alive;
+mod messaging;
+mod watching;

@@ -1,0 +1,266 @@
+//! A registry that fails or hangs must never look empty. Each route reports the failure by the
+//! deadline, with a status that proxies and generic clients understand.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use quorate_api::{
+    Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason, Faults, Holder,
+    KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId, Refusal, RegistryUsage, RejectedStatus, Reply,
+    Revision, Token, WatchRequest,
+};
+use test_support::raw;
+use tokio::time::Instant;
+
+use super::support::{Server, backends, reference, state_of, valid_body};
+use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
+use crate::http::HttpState;
+use crate::messages::{InboxReader, Messaging};
+use crate::registry::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+};
+use crate::service::Backends;
+
+/// Routes that make no fallible call to a registry, to messaging or to the cluster.
+const CANNOT_FAIL: [(&str, &str); 9] = [
+    ("GET", "/livez"),
+    ("GET", "/metrics"),
+    ("GET", "/v1/cluster"),
+    ("GET", "/v1/credential"),
+    ("GET", "/v1/faults"),
+    ("PUT", "/v1/faults"),
+    ("DELETE", "/v1/faults"),
+    ("GET", "/v1/faults/probe"),
+    ("GET", "/v1/{mode}/inbox/{owner}"),
+];
+
+/// Fails for this reason, or never answers.
+#[derive(Clone)]
+struct Broken(Mode, Option<FailureReason>);
+
+impl Broken {
+    async fn reason(&self) -> FailureReason {
+        match &self.1 {
+            Some(reason) => reason.clone(),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Returns the failure for commands, some of which may have been applied.
+    async fn failure(&self) -> CommandFailure {
+        match self.reason().await {
+            reason @ (FailureReason::Timeout | FailureReason::Internal(_)) => CommandFailure::Unknown(reason),
+            reason => CommandFailure::NotApplied(reason),
+        }
+    }
+}
+
+#[async_trait]
+impl Registry for Broken {
+    fn mode(&self) -> Mode {
+        self.0
+    }
+
+    async fn execute(&self, _: Action, _: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        Err(self.failure().await)
+    }
+
+    async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        Err(QueryFailure(self.reason().await))
+    }
+
+    async fn batch(&self, _: Vec<Action>, _: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        Err(self.failure().await)
+    }
+
+    async fn keep_alive(
+        &self,
+        _: KeepAlive,
+        _: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        Err(self.failure().await)
+    }
+
+    async fn watch(&self, _: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        Err(WatchFailure::Failed(self.reason().await))
+    }
+
+    fn has_ended(&self, _: &Holder, _: Token) -> bool {
+        false
+    }
+
+    async fn ready(&self, _: Instant) -> Result<(), FailureReason> {
+        Err(self.reason().await)
+    }
+}
+
+#[async_trait]
+impl Messaging for Broken {
+    async fn send(&self, _: Mode, _: Recipient, _: Arc<str>, _: Instant) -> Result<Reply<Option<u64>>, CommandFailure> {
+        Err(self.failure().await)
+    }
+
+    fn open(&self, _: Mode, _: &str) -> InboxReader {
+        InboxReader::new().0
+    }
+}
+
+#[async_trait]
+impl Cluster for Broken {
+    fn status(&self) -> ClusterStatus {
+        ClusterStatus {
+            cluster: "broken".to_owned(),
+            node: 1,
+            release: "0".to_owned(),
+            cluster_version: 1,
+            leader: None,
+            quorum: true,
+            failure_tolerance: None,
+            suspended: None,
+            term: 0,
+            applied: 0,
+            committed: 0,
+            cp: CpStatus::default(),
+            ap: ApStatus::default(),
+            disk: DiskStatus::default(),
+            memory: quorate_api::MemoryStatus::default(),
+            nodes: Vec::new(),
+            rejected: RejectedStatus::default(),
+        }
+    }
+
+    async fn change(
+        &self,
+        _: MembershipChange,
+        _: &CommandOptions,
+    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
+        Err(self.failure().await)
+    }
+
+    async fn usage(&self, _: Mode, _: Instant) -> Result<RegistryUsage, FailureReason> {
+        Err(self.reason().await)
+    }
+
+    async fn take_snapshot(&self, _: Instant) -> Result<u64, FailureReason> {
+        Err(self.reason().await)
+    }
+
+    async fn backup(&self, _: Instant) -> Result<Backup, FailureReason> {
+        Err(self.reason().await)
+    }
+
+    // These two answer at once or not at all.
+    fn conflicts(&self, _: Option<&RecordId>, _: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+        Err(self.1.clone().unwrap_or(FailureReason::Starting))
+    }
+
+    fn acknowledge_conflict(&self, _: &RecordId) -> Result<bool, FailureReason> {
+        Err(self.1.clone().unwrap_or(FailureReason::Starting))
+    }
+
+    fn faults(&self) -> Option<Faults> {
+        None
+    }
+
+    fn set_faults(&self, _: Faults) -> bool {
+        false
+    }
+
+    async fn probe(&self, _: Instant) -> BTreeMap<NodeId, bool> {
+        BTreeMap::new()
+    }
+}
+
+fn broken(reason: Option<FailureReason>) -> HttpState {
+    let of = |mode| Arc::new(Broken(mode, reason.clone()));
+    state_of(Backends { messages: of(Mode::Cp), cluster: of(Mode::Cp), ..backends(of(Mode::Cp), of(Mode::Ap)) })
+}
+
+/// Returns every described route that may fail, in both modes: the method, the path template, and a
+/// concrete path.
+async fn routes() -> Vec<(String, String, String)> {
+    let server = Server::start(reference()).await;
+    let described = raw::send(server.addr, "GET", "/openapi.json", &[], b"").await.json();
+    let mut routes = Vec::new();
+    let mut exempt = CANNOT_FAIL.to_vec();
+    for (path, item) in described["paths"].as_object().unwrap() {
+        for method in item.as_object().unwrap().keys().filter(|key| *key != "parameters") {
+            let method = method.to_uppercase();
+            let before = exempt.len();
+            exempt.retain(|of| *of != (method.as_str(), path.as_str()));
+            if exempt.len() < before {
+                continue;
+            }
+            let asked = ["id", "name", "group", "member", "owner", "credential"]
+                .iter()
+                .fold(path.clone(), |at, part| at.replace(&format!("{{{part}}}"), "1"));
+            for mode in if path.contains("{mode}") { &["cp", "ap"][..] } else { &["cp"][..] } {
+                let mut asked = asked.replace("{mode}", mode);
+                if path == "/v1/{mode}/watch" {
+                    asked.push_str("?name=a");
+                }
+                routes.push((method.clone(), path.clone(), asked));
+            }
+        }
+    }
+    assert!(exempt.is_empty(), "there are no such routes: {exempt:?}");
+    assert!(routes.len() > 40, "{}", routes.len());
+    routes
+}
+
+/// Empty lists after an error, errors inside a 200, redirects that turn a PUT into a GET: in other
+/// registries, each of these has made a failure look like success.
+#[tokio::test]
+async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
+    let routes = routes().await;
+    let behind = FailureReason::Behind { applied: Revision::Cp(1) };
+    let reasons = [
+        (FailureReason::NoLeader, 503, "no_leader"),
+        (FailureReason::NoQuorum, 503, "no_quorum"),
+        (FailureReason::Starting, 503, "starting"),
+        (behind, 503, "behind"),
+        (FailureReason::Overloaded, 429, "overloaded"),
+        (FailureReason::Timeout, 504, "timeout"),
+        (FailureReason::Internal("it broke".to_owned()), 500, "internal"),
+    ];
+    for (reason, status, code) in reasons {
+        let server = Server::start(broken(Some(reason))).await;
+        for (method, path, asked) in &routes {
+            let answer = raw::send(server.addr, method, asked, &[], valid_body(method, path).as_bytes()).await;
+            let status = match path.as_str() {
+                // It may have been started, whatever happened since.
+                "/v1/cluster/snapshot" if status != 500 => 504,
+                // This is done at once or not at all, so a timeout means that it was not done.
+                "/v1/ap/conflicts/{id}/ack" if status == 504 => 503,
+                // The leases are listed first, so nothing has been revoked yet.
+                "/v1/{mode}/credentials/{credential}/leases" if status == 504 => 503,
+                // The page could not be listed, so no deletion was proposed.
+                "/v1/{mode}/delete-prefix" if status == 504 => 503,
+                _ => status,
+            };
+            assert_eq!((answer.status, answer.code().as_str()), (status, code), "{method} {asked}: {answer:?}");
+            assert_eq!(answer.header("location"), None, "{method} {asked}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
+    let routes = routes().await;
+    let server = Server::start(broken(None)).await;
+    let ask = |(method, path, asked): &(String, String, String)| {
+        let (method, body, addr) = (method.clone(), valid_body(method, path).as_bytes(), server.addr);
+        let asked = format!("{asked}{}timeout_ms=100", if asked.contains('?') { '&' } else { '?' });
+        async move {
+            let answer = raw::send(addr, &method, &asked, &[], body);
+            let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
+            let answer = answer.unwrap_or_else(|_| panic!("{method} {asked} is still waiting"));
+            let at_once = asked.contains("/conflicts");
+            assert_eq!(answer.code(), if at_once { "starting" } else { "timeout" }, "{method} {asked}: {answer:?}");
+        }
+    };
+    join_all(routes.iter().map(ask)).await;
+}

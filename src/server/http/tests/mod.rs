@@ -1,0 +1,22 @@
+//! The HTTP API on a real socket, in front of in-memory registries.
+
+mod acquire;
+mod admission;
+mod api;
+mod arbitrary;
+mod batch;
+mod client;
+mod deadlines;
+mod discovery;
+mod failing;
+mod leases;
+mod limits;
+mod messages;
+mod permissions;
+mod promises;
+mod round_trip;
+mod scripts;
+mod subjects;
+mod support;
+mod watch;
+mod without_rights;

@@ -1,0 +1,216 @@
+//! The registries that the suite in `promises` tests, called directly or through HTTP.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, Change, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome, Position,
+    Query, Refusal, Token, WatchEvent, WatchFrom, WatchRequest,
+};
+use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
+use test_support::temporary;
+use tokio::time::{Instant, timeout};
+
+use super::support::{Server, state};
+use crate::gossip::{self, GossipConfig, GossipNode};
+use crate::net::fault::FaultTable;
+use crate::net::links::{Links, NodeIdentity};
+use crate::raft::{self, RaftConfig, RaftNode};
+use crate::registry::{CommandOptions, KeepAlive, QueryOptions, Registry, WatchStream};
+use crate::tests::clusters::test_world;
+
+/// Generous: the machine may be busy.
+pub const SOON: Duration = Duration::from_secs(30);
+
+/// A registry, as the suite sees it.
+#[async_trait]
+pub trait Subject: Send + Sync {
+    fn mode(&self) -> Mode;
+    async fn execute(&self, action: Action) -> Outcome;
+    async fn query(&self, query: Query) -> Answer;
+    async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome>;
+    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal>;
+    /// Opens a watch that begins with the state, or after a position.
+    async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch>;
+}
+
+#[async_trait]
+pub trait SuiteWatch: Send {
+    /// Returns the next event, and the position to resume from after it. Skips progress messages.
+    async fn next(&mut self) -> (SuiteEvent, Option<Position>);
+}
+
+#[derive(Debug)]
+pub enum SuiteEvent {
+    State(Vec<Entry>),
+    Synced,
+    Change(ChangeSet),
+}
+
+/// A registry in this process.
+pub struct Direct(pub Arc<dyn Registry>);
+
+struct DirectWatch(Box<dyn WatchStream>);
+
+#[async_trait]
+impl Subject for Direct {
+    fn mode(&self) -> Mode {
+        self.0.mode()
+    }
+
+    async fn execute(&self, action: Action) -> Outcome {
+        self.0.execute(action, &command_call()).await.unwrap().value
+    }
+
+    async fn query(&self, query: Query) -> Answer {
+        let consistency = Consistency::default_of(self.0.mode());
+        let call = QueryOptions::new(Instant::now() + SOON, consistency);
+        self.0.query(query, &call).await.unwrap().value
+    }
+
+    async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome> {
+        self.0.batch(actions, &command_call()).await.unwrap().value
+    }
+
+    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal> {
+        let keep = KeepAlive { leases: vec![lease.clone()], tokens, ..KeepAlive::default() };
+        self.0.keep_alive(keep, &command_call()).await.unwrap().value.remove(0)
+    }
+
+    async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch> {
+        let initial = after.is_none();
+        let watch = WatchRequest { filter, from: after.map_or(WatchFrom::Now, WatchFrom::After), initial };
+        Box::new(DirectWatch(self.0.watch(watch, Instant::now() + SOON).await.unwrap()))
+    }
+}
+
+fn command_call() -> CommandOptions {
+    CommandOptions::new(Instant::now() + SOON)
+}
+
+#[async_trait]
+impl SuiteWatch for DirectWatch {
+    async fn next(&mut self) -> (SuiteEvent, Option<Position>) {
+        loop {
+            let message = timeout(SOON, self.0.next()).await.expect("a message").expect("no end");
+            let summary = match message.event {
+                WatchEvent::State(entries) => SuiteEvent::State(entries),
+                WatchEvent::Synced => SuiteEvent::Synced,
+                WatchEvent::Change(event) => SuiteEvent::Change(Arc::unwrap_or_clone(event)),
+                WatchEvent::Progress { .. } | WatchEvent::Sure | WatchEvent::Unsure => continue,
+                other => panic!("{other:?}"),
+            };
+            return (summary, message.position);
+        }
+    }
+}
+
+/// A registry behind a server.
+pub struct Remote {
+    caller: Caller,
+    client: Client,
+    _server: Server,
+}
+
+struct RemoteWatch(ClientWatch);
+
+#[async_trait]
+impl Subject for Remote {
+    fn mode(&self) -> Mode {
+        self.client.mode()
+    }
+
+    async fn execute(&self, action: Action) -> Outcome {
+        self.caller.call(Call::execute(self.mode(), &action), &options()).await.unwrap().value
+    }
+
+    async fn query(&self, query: Query) -> Answer {
+        self.caller.call(Call::query(self.mode(), &query), &options()).await.unwrap().value
+    }
+
+    async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome> {
+        self.caller.call(Call::batch(self.mode(), &actions), &options()).await.unwrap().value
+    }
+
+    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal> {
+        self.caller.call(Call::keep_alive(self.mode(), lease, &tokens, &[]), &options()).await.unwrap()
+    }
+
+    async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch> {
+        let watch = self.client.watch(filter);
+        Box::new(RemoteWatch(match after {
+            None => watch.with_state(),
+            Some(after) => watch.after(after),
+        }))
+    }
+}
+
+fn options() -> CallOptions {
+    CallOptions { timeout: SOON, ..CallOptions::default() }
+}
+
+#[async_trait]
+impl SuiteWatch for RemoteWatch {
+    async fn next(&mut self) -> (SuiteEvent, Option<Position>) {
+        loop {
+            let seen = timeout(SOON, self.0.next()).await.expect("a message").unwrap();
+            let summary = match seen {
+                WatchUpdate::State(entries) => SuiteEvent::State(entries),
+                WatchUpdate::Synced => SuiteEvent::Synced,
+                WatchUpdate::Change(event) => SuiteEvent::Change(event),
+                WatchUpdate::Progress { .. } | WatchUpdate::Sure | WatchUpdate::Unsure => continue,
+                other => panic!("{other:?}"),
+            };
+            return (summary, self.0.position().cloned());
+        }
+    }
+}
+
+/// In-process registries: a single node of each mode, over real links and a real disk.
+pub struct World {
+    cp: RaftNode,
+    ap: GossipNode,
+    _directory: tempfile::TempDir,
+}
+
+impl World {
+    pub async fn start() -> Self {
+        let directory = temporary();
+        let links = |run| async move {
+            let me = NodeIdentity { cluster: "promises".into(), node: 1, run, policy: "oldest".into() };
+            let at = "127.0.0.1:0".parse().unwrap();
+            Links::bind(test_world().network, me, at, FaultTable::new(1)).await.unwrap()
+        };
+        let members = |links: &Links| BTreeMap::from([(1, links.local_addr().to_string())]);
+        let (one, two) = (links(1).await, links(2).await);
+        let mut config = RaftConfig::new(1, members(&one), directory.path().join("cp"));
+        config.world = test_world();
+        let cp = raft::start(config, one).await.unwrap();
+        let config = GossipConfig::new(1, members(&two), directory.path().join("ap"));
+        let ap = gossip::start(config, two).await.unwrap();
+        let deadline = Instant::now() + SOON;
+        for registry in [&*cp.registry as &dyn Registry, &*ap.registry] {
+            while registry.ready(Instant::now() + SOON).await.is_err() {
+                assert!(Instant::now() < deadline, "never ready");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+        Self { cp, ap, _directory: directory }
+    }
+
+    pub fn registry(&self, mode: Mode) -> Arc<dyn Registry> {
+        match mode {
+            Mode::Cp => self.cp.registry.clone(),
+            Mode::Ap => self.ap.registry.clone(),
+        }
+    }
+}
+
+pub async fn remote(registry: Arc<dyn Registry>) -> Remote {
+    let mode = registry.mode();
+    let server = Server::start(state(registry.clone(), registry)).await;
+    let client = Client::builder().endpoints([server.url()]).mode(mode).build().unwrap();
+    Remote { caller: Caller::new(&server.url()).unwrap(), client, _server: server }
+}

@@ -1,0 +1,447 @@
+//! In-memory registries, and a server in front of them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus, FailureReason,
+    Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query,
+    Recipient, RecordId, Refusal, RegistryUsage, RejectedStatus, Reply, Revision, Role, Token, UnixMillis,
+    WatchMessage, WatchRequest,
+};
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use crate::budget::Budget;
+use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
+use crate::http::{HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, router, serve_with};
+use crate::messages::{InboxQueue, InboxReader, Messaging};
+use crate::metrics::Meter;
+use crate::registry::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchItem,
+    WatchStream,
+};
+use crate::service::{Backends, Credentials, Service};
+use crate::tests::memory_registry::Reference;
+
+/// A registry that answers as scripted, and remembers the last call.
+pub struct Scripted {
+    pub mode: Mode,
+    pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
+    /// The results of the next commands; `None` hangs. Any further command gets `outcome`.
+    pub first_outcomes: Mutex<VecDeque<Option<CommandResult>>>,
+    pub answer: Mutex<Result<Reply<Answer>, QueryFailure>>,
+    /// The answers to the next queries. Any further query gets `answer`.
+    pub first_answers: Mutex<VecDeque<Reply<Answer>>>,
+    pub batched: Mutex<Result<Reply<Vec<Outcome>>, CommandFailure>>,
+    pub kept: Mutex<Result<Reply<Vec<KeepAliveResult>>, CommandFailure>>,
+    /// The messages of each of the next watches. Any further watch fails.
+    pub watches: Mutex<VecDeque<Result<WatchScript, WatchFailure>>>,
+    pub asked: Mutex<Option<Asked>>,
+}
+
+pub type CommandResult = Result<Reply<Outcome>, CommandFailure>;
+
+/// The result of one lease's keep-alive.
+pub type KeepAliveResult = Result<KeepAliveReply, Refusal>;
+
+/// The messages of one watch.
+pub type WatchScript = mpsc::Receiver<WatchMessage>;
+
+/// A watch that forwards the messages from a channel.
+struct Channel(WatchScript);
+
+#[async_trait]
+impl WatchStream for Channel {
+    async fn next_item(&mut self) -> Option<WatchItem> {
+        self.0.recv().await.map(WatchItem::Own)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Asked {
+    Command(Action),
+    Query(Query),
+    Batch(Vec<Action>),
+    KeepAlive(KeepAlive),
+    Watch(WatchRequest),
+}
+
+impl Scripted {
+    pub fn new(mode: Mode) -> Arc<Self> {
+        Arc::new(Self {
+            mode,
+            outcome: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
+            answer: Mutex::new(Err(QueryFailure(FailureReason::Starting))),
+            first_outcomes: Mutex::default(),
+            first_answers: Mutex::default(),
+            batched: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
+            kept: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
+            watches: Mutex::default(),
+            asked: Mutex::new(None),
+        })
+    }
+}
+
+#[async_trait]
+impl Registry for Scripted {
+    fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    async fn execute(&self, action: Action, _: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        *self.asked.lock().unwrap() = Some(Asked::Command(action));
+        let first = self.first_outcomes.lock().unwrap().pop_front();
+        match first {
+            Some(Some(result)) => result,
+            Some(None) => std::future::pending().await,
+            None => self.outcome.lock().unwrap().clone(),
+        }
+    }
+
+    async fn query(&self, query: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        *self.asked.lock().unwrap() = Some(Asked::Query(query));
+        self.first_answers.lock().unwrap().pop_front().map_or_else(|| self.answer.lock().unwrap().clone(), Ok)
+    }
+
+    async fn batch(&self, actions: Vec<Action>, _: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        *self.asked.lock().unwrap() = Some(Asked::Batch(actions));
+        self.batched.lock().unwrap().clone()
+    }
+
+    async fn keep_alive(
+        &self,
+        keep: KeepAlive,
+        _: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        *self.asked.lock().unwrap() = Some(Asked::KeepAlive(keep));
+        self.kept.lock().unwrap().clone()
+    }
+
+    async fn watch(&self, watch: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        *self.asked.lock().unwrap() = Some(Asked::Watch(watch));
+        match self.watches.lock().unwrap().pop_front() {
+            Some(Ok(messages)) => Ok(Box::new(Channel(messages))),
+            Some(Err(failure)) => Err(failure),
+            None => Err(WatchFailure::Failed(FailureReason::Starting)),
+        }
+    }
+
+    fn has_ended(&self, _: &Holder, _: Token) -> bool {
+        false
+    }
+
+    async fn ready(&self, _: Instant) -> Result<(), FailureReason> {
+        match &*self.answer.lock().unwrap() {
+            Ok(_) => Ok(()),
+            Err(QueryFailure(reason)) => Err(reason.clone()),
+        }
+    }
+}
+
+/// Never answers, whatever the deadline.
+pub struct Silent(pub Mode);
+
+#[async_trait]
+impl Registry for Silent {
+    fn mode(&self) -> Mode {
+        self.0
+    }
+
+    async fn execute(&self, _: Action, _: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        std::future::pending().await
+    }
+
+    async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        std::future::pending().await
+    }
+
+    async fn batch(&self, _: Vec<Action>, _: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        std::future::pending().await
+    }
+
+    async fn keep_alive(
+        &self,
+        _: KeepAlive,
+        _: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        std::future::pending().await
+    }
+
+    async fn watch(&self, _: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        std::future::pending().await
+    }
+
+    fn has_ended(&self, _: &Holder, _: Token) -> bool {
+        false
+    }
+
+    async fn ready(&self, _: Instant) -> Result<(), FailureReason> {
+        std::future::pending().await
+    }
+}
+
+/// A fixed cluster: three nodes with node 2 as leader, two conflicts, and faults that can be set.
+pub struct FixedCluster {
+    pub faults: Option<Mutex<Faults>>,
+    acknowledged: Mutex<Vec<String>>,
+}
+
+impl FixedCluster {
+    pub fn new(faults_enabled: bool) -> Self {
+        Self { faults: faults_enabled.then(Mutex::default), acknowledged: Mutex::default() }
+    }
+}
+
+#[async_trait]
+impl Cluster for FixedCluster {
+    fn status(&self) -> ClusterStatus {
+        let node = |id: NodeId| NodeStatus {
+            id,
+            name: format!("node-{id}"),
+            release: None,
+            version: None,
+            peer: format!("127.0.0.1:750{id}"),
+            http: (id != 3).then(|| format!("http://127.0.0.1:740{id}")),
+            role: if id == 2 { Role::Leader } else { Role::Voter },
+            state: if id == 1 { PeerState::Me } else { PeerState::Alive },
+            sure: (id == 1).then_some(false),
+            behind: None,
+            disk_stalled_ms: None,
+            refused: None,
+        };
+        ClusterStatus {
+            cluster: "still".to_owned(),
+            node: 1,
+            release: "0".to_owned(),
+            cluster_version: 1,
+            leader: Some(2),
+            quorum: true,
+            failure_tolerance: None,
+            suspended: None,
+            term: 3,
+            applied: 4,
+            committed: 5,
+            cp: CpStatus::default(),
+            ap: ApStatus::default(),
+            disk: DiskStatus::default(),
+            memory: quorate_api::MemoryStatus::default(),
+            nodes: vec![node(1), node(2), node(3)],
+            rejected: RejectedStatus::default(),
+        }
+    }
+
+    async fn change(
+        &self,
+        change: MembershipChange,
+        _: &CommandOptions,
+    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
+        let refused = |refusal| Ok(Err(refusal));
+        match change {
+            MembershipChange::Add { .. } => unreachable!("no route adds a node"),
+            MembershipChange::Upgrade => Ok(Ok(MembershipOutcome::Version { version: 2, now: true })),
+            MembershipChange::Promote { node: 9 } => refused(ChangeRefusal::Removed { node: 9 }),
+            MembershipChange::Promote { node: 4 } => refused(ChangeRefusal::Behind { node: 4, entries: 5_000 }),
+            MembershipChange::Promote { node } => {
+                Ok(Ok(MembershipOutcome::Member { node, peer: "h:1".to_owned(), role: Role::Voter, now: true }))
+            }
+            MembershipChange::Remove { node: 1 } => refused(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 }),
+            MembershipChange::Remove { node: leader @ 2..=3 } => {
+                Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) }))
+            }
+            MembershipChange::Remove { node: 8 } => refused(ChangeRefusal::Unknown { node: 8 }),
+            MembershipChange::Remove { node } => Ok(Ok(MembershipOutcome::Removed { node, now: node != 9 })),
+            MembershipChange::Lead { node: Some(3) } => Err(CommandFailure::Unknown(FailureReason::Timeout)),
+            MembershipChange::Lead { node: Some(4) } => Err(CommandFailure::NotApplied(FailureReason::NoQuorum)),
+            MembershipChange::Lead { node } => Ok(Ok(MembershipOutcome::Leads { node: node.unwrap_or(2) })),
+        }
+    }
+
+    async fn backup(&self, _: Instant) -> Result<Backup, FailureReason> {
+        let (sender, pieces) = mpsc::channel(2);
+        for piece in ["the ", "table"] {
+            sender.try_send(piece.into()).unwrap();
+        }
+        Ok(Backup { revision: 7, len: 9, pieces })
+    }
+
+    async fn usage(&self, _: Mode, _: Instant) -> Result<RegistryUsage, FailureReason> {
+        Ok(RegistryUsage::default())
+    }
+
+    async fn take_snapshot(&self, _: Instant) -> Result<u64, FailureReason> {
+        Ok(4)
+    }
+
+    fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+        let acknowledged = self.acknowledged.lock().unwrap();
+        let contender = |owner: &str, node| Contender { owner: owner.parse().unwrap(), token: Token::Cp(node), node };
+        let records = ["c1", "c2"]
+            .into_iter()
+            .filter(|id| after.is_none_or(|after| *id > after.as_str()))
+            .map(|id| ConflictRecord {
+                id: id.parse().unwrap(),
+                name: "billing".parse().unwrap(),
+                loser: contender("b2", 2),
+                winner: contender("a1", 1),
+                at: UnixMillis(1_600_000_000_000),
+                acknowledged: acknowledged.iter().any(|known| known == id),
+            })
+            .take(limit)
+            .collect();
+        Ok(records)
+    }
+
+    fn acknowledge_conflict(&self, id: &RecordId) -> Result<bool, FailureReason> {
+        let known = matches!(id.as_str(), "c1" | "c2");
+        if known {
+            self.acknowledged.lock().unwrap().push(id.to_string());
+        }
+        Ok(known)
+    }
+
+    fn faults(&self) -> Option<Faults> {
+        self.faults.as_ref().map(|faults| faults.lock().unwrap().clone())
+    }
+
+    fn set_faults(&self, faults: Faults) -> bool {
+        match &self.faults {
+            Some(inner) => {
+                *inner.lock().unwrap() = faults;
+                true
+            }
+            None => false,
+        }
+    }
+
+    async fn probe(&self, _: Instant) -> BTreeMap<NodeId, bool> {
+        BTreeMap::from([(2, true)])
+    }
+}
+
+/// A server on a port of its own, stopped when dropped.
+pub struct Server {
+    pub addr: SocketAddr,
+    _stop: oneshot::Sender<()>,
+}
+
+impl Server {
+    pub fn url(&self) -> String {
+        format!("http://{}", self.addr)
+    }
+
+    pub async fn start(state: HttpState) -> Self {
+        Self::start_with(ServeOptions::default(), router(state)).await
+    }
+
+    pub async fn start_with(options: ServeOptions, api: HttpApi) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let (stop, stopped) = oneshot::channel::<()>();
+        tokio::spawn(serve_with(options, listener, api, async {
+            let _ = stopped.await;
+        }));
+        Self { addr, _stop: stop }
+    }
+}
+
+/// Returns both registries with a fixed cluster that allows faults.
+pub fn backends(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> Backends {
+    let (messages, cluster) = (Arc::new(MemoryMessaging::default()), Arc::new(FixedCluster::new(true)));
+    Backends { cp, ap, messages, cluster, meter: Meter::default() }
+}
+
+/// Returns an in-memory `cp`, and an `ap` that is still starting.
+pub fn reference_backends() -> Backends {
+    backends(Arc::new(Reference::default()), Scripted::new(Mode::Ap))
+}
+
+/// Returns a server state with default settings.
+pub fn state_of(backends: Backends) -> HttpState {
+    HttpState {
+        cluster_id: "still".to_owned(),
+        node: 1,
+        service: Service::new(backends),
+        default_mode: Mode::Cp,
+        allow_origins: vec!["https://console.example".to_owned()],
+        allow_hosts: Vec::new(),
+        max_in_flight: MAX_IN_FLIGHT_DEFAULT,
+        max_streams: MAX_STREAMS_DEFAULT,
+        control: None,
+        max_body_bytes: Budget::default().bodies(),
+    }
+}
+
+pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpState {
+    state_of(backends(cp, ap))
+}
+
+pub fn reference() -> HttpState {
+    state_of(reference_backends())
+}
+
+/// Returns the state of a server that requires one of these credentials.
+pub fn with_credentials(state: HttpState, credentials: Arc<ArcSwap<Credentials>>) -> HttpState {
+    HttpState { service: state.service.with_credentials(credentials), ..state }
+}
+
+/// Returns a valid body for a route, by its path in `/openapi.json`.
+pub fn valid_body(method: &str, path: &str) -> &'static str {
+    match (method, path) {
+        (_, "/v1/cluster/transfer-leader") => r#"{"to":2}"#,
+        (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
+        (_, "/v1/{mode}/delete-prefix") => r#"{"target":"names","prefix":"a"}"#,
+        (_, "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
+        (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,
+        ("PUT", "/v1/{mode}/names/{name}") => r#"{"owner":"x"}"#,
+        (_, path) if path.ends_with("/messages") => r#"{"message":1}"#,
+        _ => "",
+    }
+}
+
+/// Messages between inboxes in memory.
+#[derive(Default)]
+pub struct MemoryMessaging {
+    open: Mutex<Vec<(String, Arc<InboxQueue>)>>,
+}
+
+#[async_trait]
+impl Messaging for MemoryMessaging {
+    async fn send(
+        &self,
+        mode: Mode,
+        to: Recipient,
+        text: Arc<str>,
+        _: Instant,
+    ) -> Result<Reply<Option<u64>>, CommandFailure> {
+        let revision = Revision::Cp(7);
+        let owner = match &to {
+            Recipient::Name(name) if name.as_str() == "nobody" => {
+                return Ok(Reply { value: None, revision, provenance: Provenance::default() });
+            }
+            Recipient::Name(name) if name.as_str() == "cut" => {
+                return Err(CommandFailure::NotApplied(FailureReason::NoQuorum));
+            }
+            Recipient::Name(name) => name.to_string(),
+            Recipient::Group(group) => group.to_string(),
+        };
+        let token = match mode {
+            Mode::Cp => Token::Cp(7),
+            Mode::Ap => Token::Ap(ApToken { hlc: 7, node: 1, run: 2, number: 3 }),
+        };
+        let message = Arc::new(InboxMessage { to, token, text });
+        let open = self.open.lock().unwrap();
+        let taken = open.iter().filter(|(reader, queue)| *reader == owner && queue.put(&message)).count() as u64;
+        Ok(Reply { value: Some(taken), revision, provenance: Provenance::default() })
+    }
+
+    fn open(&self, _: Mode, owner: &str) -> InboxReader {
+        let (inbox, queue) = InboxReader::new();
+        self.open.lock().unwrap().push((owner.to_owned(), queue));
+        inbox
+    }
+}

@@ -1,0 +1,133 @@
+//! A credential without rights reaches no name and no group: not by any route, and not by any call
+//! of the service.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use axum::body::{Body, to_bytes};
+use axum::http::Request;
+use quorate_api::{Action, Consistency, Faults, Filter, Meta, Mode, Page, Query, Recipient, WatchFrom, WatchRequest};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::support::{Asked, Scripted, backends, state, valid_body, with_credentials};
+use crate::cluster::MembershipChange;
+use crate::http::{HttpApi, router};
+use crate::registry::{KeepAlive, QueryOptions};
+use crate::service::{Credentials, Principal, Service, WriteOptions};
+use crate::{Rights, create_credential};
+
+fn rights(name: &str, admin: bool) -> Rights {
+    Rights { name: name.parse().unwrap(), read: Vec::new(), write: Vec::new(), admin }
+}
+
+/// Returns what a route that is open to every credential asks a registry for `nobody`, if anything.
+/// None for all other routes, so that a new route is expected to refuse.
+///
+/// `permissions.rs` checks that the answers have nothing that the caller may not read.
+fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
+    let (nobody, lease) = (Some("nobody".parse().unwrap()), "1".parse().unwrap());
+    // A list without any readable prefix asks for one item, only to learn the revision.
+    let page = Page { limit: 1, ..Page::default() };
+    Some(Some(match (method, path.trim_start_matches("/v1/{mode}")) {
+        ("GET", "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe")
+        | ("GET", "/v1/credential" | "/v1/ap/conflicts") => return Some(None),
+        ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),
+        ("GET", "/groups") => Asked::Query(Query::Groups { page }),
+        ("GET", "/leases") => Asked::Query(Query::Leases { page: Page::default(), of: nobody }),
+        ("GET", "/leases/{id}") => Asked::Query(Query::Lease { lease, page: Page::default() }),
+        ("DELETE", "/leases/{id}") => Asked::Command(Action::RevokeLease { lease, by: nobody }),
+        ("POST", "/leases/keepalive" | "/leases/{id}/keepalive") => {
+            Asked::KeepAlive(KeepAlive { leases: vec![lease], by: nobody, ..KeepAlive::default() })
+        }
+        _ => return None,
+    }))
+}
+
+/// Sends a valid request to a route, and returns the status.
+async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, prefix: &str) -> u16 {
+    let uri = path.replace("/v1/{mode}", prefix).replace("conflicts/{id}", "conflicts/c1");
+    let uri = uri.split('/').map(|part| if part.starts_with('{') { "1" } else { part }).collect::<Vec<_>>().join("/");
+    let mut request = Request::builder().method(method).uri(uri.replace("/watch", "/watch?name=1"));
+    if let Some(token) = token {
+        request = request.header("authorization", format!("Bearer {token}"));
+    }
+    let body = if path == "/v1/faults" { "{}" } else { valid_body(method, path) };
+    api.answer(request.body(Body::from(body)).unwrap()).await.status().as_u16()
+}
+
+#[tokio::test]
+async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_rights() {
+    let registries = Mode::ALL.map(Scripted::new);
+    let asked = || registries.iter().filter_map(|registry| registry.asked.lock().unwrap().take()).collect::<Vec<_>>();
+    let [nobody, admin] = [rights("nobody", false), rights("root", true)].map(|rights| create_credential(&rights));
+    let credentials = Credentials::parse(&format!("{}\n{}", nobody.line, admin.line)).unwrap();
+    let state = state(registries[0].clone(), registries[1].clone());
+    let api = router(with_credentials(state, Arc::new(ArcSwap::from_pointee(credentials))));
+    let document = api.answer(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
+    let document: Value = serde_json::from_slice(&to_bytes(document, usize::MAX).await.unwrap()).unwrap();
+    let (mut refused, mut reached_by_admin) = (0, 0);
+    for (path, item) in document["paths"].as_object().unwrap() {
+        for (method, operation) in item.as_object().unwrap() {
+            let method = method.to_uppercase();
+            for prefix in ["/v1/cp", "/v1/ap", "/v1"] {
+                let route = format!("{method} {path} under {prefix}");
+                let is_public = operation["security"].as_array().is_some_and(Vec::is_empty);
+                assert_eq!(call(&api, None, &method, path, prefix).await != 401, is_public, "{route}");
+                assert_eq!(asked(), [], "{route}");
+
+                let status = call(&api, Some(&nobody.token), &method, path, prefix).await;
+                let expected = open_route(&method, path);
+                assert_eq!(status == 403, expected.is_none(), "{route}: {status}");
+                assert_eq!(asked(), Vec::from_iter(expected.flatten()), "{route}");
+                refused += usize::from(status == 403);
+
+                // The control: the request is valid, and only the credential has stopped it.
+                let admin_status = call(&api, Some(&admin.token), &method, path, prefix).await;
+                assert!(!matches!(admin_status, 400..=405 | 422), "{route}: {admin_status}");
+                reached_by_admin += usize::from(!asked().is_empty() && status == 403);
+            }
+        }
+    }
+    assert!(refused >= 3 * 21 && reached_by_admin >= 3 * 10, "{refused} {reached_by_admin}");
+}
+
+/// Some routes check early, and would hide a check that the service lacks. Another API would not.
+#[tokio::test]
+async fn the_service_refuses_a_caller_without_rights_on_its_own() {
+    let cp = Scripted::new(Mode::Cp);
+    let service = Service::new(backends(cp.clone(), cp.clone()));
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let write = WriteOptions { deadline, forward: true, acks: 1 };
+    let read = QueryOptions::new(deadline, Consistency::Linearizable);
+    let name = || "a".parse().unwrap();
+    let register = Action::register(name(), "x".parse().unwrap(), Meta::empty(), None);
+    let watch = |filter| WatchRequest { filter, from: WatchFrom::Now, initial: false };
+    let filters = [
+        Filter { names: vec![name()], ..Filter::default() },
+        Filter { groups: vec!["g".parse().unwrap()], ..Filter::default() },
+    ];
+    let callers = [
+        (Principal::with(rights("nobody", false)), false),
+        (Principal::unknown(), false),
+        (Principal::with(rights("root", true)), true),
+    ];
+    for (caller, may) in &callers {
+        let allowed = [
+            service.execute(caller, Mode::Cp, register.clone(), write).await.is_ok(),
+            service.batch(caller, Mode::Cp, vec![register.clone()], write).await.is_ok(),
+            service.query(caller, Mode::Cp, Query::Whereis { name: name(), token: None }, &read).await.is_ok(),
+            service.watch(caller, Mode::Cp, watch(filters[0].clone()), deadline).await.is_ok(),
+            service.watch(caller, Mode::Cp, watch(filters[1].clone()), deadline).await.is_ok(),
+            service.send(caller, Mode::Cp, Recipient::Name(name()), "1".into(), deadline).await.is_ok(),
+            service.change_membership(caller, MembershipChange::Lead { node: None }, deadline).await.is_ok(),
+            service.take_snapshot(caller, deadline).await.is_ok(),
+            service.backup(caller, deadline).await.is_ok(),
+            service.set_faults(caller, Faults::default()).is_ok(),
+            service.acknowledge_conflict(caller, &"c1".parse().unwrap()).is_ok(),
+        ];
+        assert_eq!(allowed, [*may; 11], "{caller:?}");
+        assert_eq!(cp.asked.lock().unwrap().take().is_some(), *may, "{caller:?}");
+    }
+}

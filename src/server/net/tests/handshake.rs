@@ -1,0 +1,70 @@
+//! The bytes of the handshake, a seed's answers and a frame, compared with `tests/golden/net/`.
+
+use bytes::BytesMut;
+use test_support::golden::Golden;
+use test_support::variants;
+
+use crate::Versions;
+use crate::net::handshake::{Hello, HelloReply};
+use crate::net::identity::PROTOCOL_VERSION;
+use crate::net::link::encode_frame;
+use crate::net::links::{NodeIdentity, NodeInfo, Purpose};
+use crate::node::identity::{BootstrapProposal, ClusterRecord};
+use crate::node::seeds::{EmptyNode, SeedAnswer, SeedQuestion};
+use crate::raft::types::ClusterMember;
+
+#[test]
+fn the_handshake_has_its_golden_bytes() {
+    let mut golden = Golden::new("net/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+    let from = NodeIdentity { cluster: "blue".into(), node: 1, run: 300, policy: "oldest".into() };
+    let info = NodeInfo {
+        name: "db-1".into(),
+        release: "0.2.0".into(),
+        versions: Versions { min: 3, max: 4 },
+        disk: 400,
+        start: Some(500),
+        http: "http://h:1".into(),
+        peer: "h:2".into(),
+        memory: Some(600),
+    };
+    let mut hello = Hello::new(from, 2, Purpose::Sync, info.clone());
+    (hello.known_start, hello.proof) = (Some(600), Some([8; 32]));
+    golden.parts(vec![("Hello", hello)]);
+    golden.parts(variants!(HelloReply {
+        Accepted => HelloReply::Accepted { run: 300, info, proof: Some([9; 32]), has_start: false },
+        Refused => HelloReply::Refused { why: "why".into(), removed: true },
+        HasStart => HelloReply::HasStart(500),
+    }));
+    golden.parts(variants!(Purpose {
+        Replication => Purpose::Replication,
+        Heartbeat => Purpose::Heartbeat,
+        Election => Purpose::Election,
+        Forward => Purpose::Forward,
+        Snapshot => Purpose::Snapshot,
+        Operations => Purpose::Operations,
+        Sync => Purpose::Sync,
+        Messages => Purpose::Messages,
+        Probe => Purpose::Probe,
+        Founding => Purpose::Founding,
+    }));
+    let (cluster, join_at) = (Some("blue".into()), Some("h:2".into()));
+    golden.parts(vec![(
+        "SeedQuestion",
+        SeedQuestion { disk: 400, cluster, replaces: true, stays_learner: false, join_at },
+    )]);
+    let member = ClusterMember { name: "db-1".into(), addr: "h:2".into(), disk: 400, stays_learner: false, version: 1 };
+    let proposal = Some(BootstrapProposal { id: 700, members: vec![member.clone()] });
+    let empty = EmptyNode { disk: 400, seeds: vec!["h:2".into()], objection: None, expected: Some(3), proposal };
+    golden.parts(variants!(SeedAnswer {
+        Empty => SeedAnswer::Empty { disk: 400, seeds: vec!["h:2".into()], objection: Some("why".into()) },
+        Member => SeedAnswer::Member(ClusterRecord { cluster: "blue".into(), founders: 3, members: [(4, member)].into() }),
+        Leader => SeedAnswer::Leader { address: "h:2".into(), others: vec!["h:3".into()] },
+        Wait => SeedAnswer::Wait("why".into()),
+        Bootstrapping => SeedAnswer::Bootstrapping(empty),
+        OtherCluster => SeedAnswer::OtherCluster,
+    }));
+    let mut frame = BytesMut::new();
+    encode_frame(b"payload", &mut frame).unwrap();
+    golden.bytes("a frame", &frame);
+    golden.check();
+}

@@ -1,0 +1,298 @@
+//! Links between nodes: handshake, frames, faults.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_gossip::{Envelope, Message, Ping};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, timeout};
+
+use crate::Versions;
+use crate::gossip::{self, GossipConfig};
+use crate::net::fault::{Direction, FaultTable, InjectedFault};
+use crate::net::link::Link;
+use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
+use crate::tests::clusters::test_world;
+
+const SOON: Duration = Duration::from_secs(5);
+const BRIEFLY: Duration = Duration::from_millis(150);
+
+fn identity(node: u64) -> NodeIdentity {
+    NodeIdentity { cluster: "test".into(), node, run: node * 100, policy: "oldest".into() }
+}
+
+async fn links(identity: NodeIdentity) -> Links {
+    let at = "127.0.0.1:0".parse().unwrap();
+    Links::bind(test_world().network, identity, at, FaultTable::new(1)).await.unwrap()
+}
+
+fn cut(links: &Links, peer: u64, direction: Direction) {
+    links.faults().set([((peer, direction), InjectedFault { drop: true, ..InjectedFault::default() })]);
+}
+
+/// Returns both ends of a connection from node 1 to node 2.
+async fn pair(one: &Links, two: &Links) -> (Link, Link) {
+    let mut accepted = two.accept(Purpose::Forward);
+    let dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    (dialled, accepted.recv().await.unwrap())
+}
+
+#[tokio::test]
+async fn frames_arrive_whole_and_in_order() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let (mut a, mut b) = pair(&one, &two).await;
+    assert_eq!((a.peer, a.peer_run, b.peer, b.peer_run), (2, 200, 1, 100));
+    let large = vec![7u8; 3_000_000];
+    let sender = tokio::spawn(async move {
+        a.writer.send(b"first").await.unwrap();
+        a.writer.send(&large).await.unwrap();
+        a.writer.send_all(&[Bytes::from_static(b"x"), Bytes::new()]).await.unwrap();
+        a
+    });
+    assert_eq!(&b.reader.recv().await.unwrap()[..], b"first");
+    assert_eq!(b.reader.recv().await.unwrap().len(), 3_000_000);
+    assert_eq!(&b.reader.recv().await.unwrap()[..], b"x");
+    assert_eq!(b.reader.recv().await.unwrap().len(), 0);
+    drop(sender.await.unwrap());
+    assert!(b.reader.recv().await.is_err());
+}
+
+#[tokio::test]
+async fn incompatible_nodes_refuse_each_other_with_one_line() {
+    let two = links(identity(2)).await;
+    let at = two.local_addr().to_string();
+    let misfits = [
+        (NodeIdentity { cluster: "other".into(), ..identity(1) }, 2, "different clusters"),
+        (NodeIdentity { policy: "newest".into(), ..identity(1) }, 2, "--conflicts"),
+        (identity(1), 3, "node 2 listens here"),
+        (identity(2), 2, "ids have to be unique"),
+    ];
+    for (identity, to, expected) in misfits {
+        let misfit = links(identity).await;
+        match misfit.dial(to, &at, Purpose::Forward).await {
+            Err(DialError::Refused(why)) => {
+                assert!(why.contains(expected), "{why}");
+                assert!(!why.contains('\n'));
+                assert!(!why.contains(&two.identity().cluster), "a stranger learns the cluster's id: {why}");
+                assert_eq!(misfit.refusals().borrow().of(to), Some(why.as_str()));
+            }
+            Err(e) => panic!("{e}"),
+            Ok(_) => panic!("node {to} has accepted"),
+        }
+    }
+    assert!(!two.refusals().borrow().by_me.is_empty());
+}
+
+#[tokio::test]
+async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is_named() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let speak = |links: &Links, min, max| {
+        links.set_own_info(NodeInfo { versions: Versions { min, max }, ..NodeInfo::default() })
+    };
+    speak(&one, 2, 3);
+    for (min, max, common) in [(1, 2, 2), (2, 3, 3), (3, 4, 3)] {
+        speak(&two, min, max);
+        let (dialled, accepted) = pair(&one, &two).await;
+        assert_eq!((dialled.version, accepted.version), (common, common));
+    }
+    for (version, older) in [(1, 2), (4, 1)] {
+        speak(&two, version, version);
+        let refused = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.err().unwrap().to_string();
+        assert!(refused.ends_with(&format!("start node {older} with a newer release")), "{refused}");
+    }
+}
+
+/// The first vote of a new cluster often comes before all nodes know of the cluster.
+#[tokio::test]
+async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
+    let (one, two) = (links(identity(1)).await, links(NodeIdentity { cluster: String::new(), ..identity(2) }).await);
+    let at = two.local_addr().to_string();
+    let mut dialling = tokio::spawn(async move { one.dial(2, &at, Purpose::Election).await.map(drop) });
+    assert!(timeout(BRIEFLY, &mut dialling).await.is_err(), "it is not refused");
+    two.close();
+    let ended = timeout(Duration::from_secs(2), dialling).await.expect("it may dial anew").unwrap();
+    assert!(!matches!(ended, Ok(()) | Err(DialError::Refused(_))), "{ended:?}");
+}
+
+#[tokio::test]
+async fn a_stream_waits_for_the_end_of_a_cut() {
+    for (at_sender, direction) in [(true, Direction::Outgoing), (false, Direction::Incoming)] {
+        let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+        let (mut a, mut b) = pair(&one, &two).await;
+        let (cutter, peer) = if at_sender { (&one, 2) } else { (&two, 1) };
+        cut(cutter, peer, direction);
+        a.writer.send(b"held").await.unwrap();
+        a.writer.send(b"too").await.unwrap();
+        assert!(timeout(BRIEFLY, b.reader.recv()).await.is_err());
+        // The other direction passes.
+        b.writer.send(b"back").await.unwrap();
+        assert_eq!(&timeout(SOON, a.reader.recv()).await.unwrap().unwrap()[..], b"back");
+        cutter.faults().set([]);
+        assert_eq!(&timeout(SOON, b.reader.recv()).await.unwrap().unwrap()[..], b"held");
+        assert_eq!(&timeout(SOON, b.reader.recv()).await.unwrap().unwrap()[..], b"too");
+        a.writer.send(b"after").await.unwrap();
+        assert_eq!(&timeout(SOON, b.reader.recv()).await.unwrap().unwrap()[..], b"after");
+    }
+}
+
+#[tokio::test]
+async fn a_dial_over_a_cut_link_hangs_and_goes_through_after_the_heal() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let _accepted = two.accept(Purpose::Forward);
+    let at = two.local_addr().to_string();
+    // A cut at the far end alone: the handshake is not answered.
+    cut(&two, 1, Direction::Incoming);
+    assert!(timeout(BRIEFLY, one.dial(2, &at, Purpose::Forward)).await.is_err());
+    cut(&one, 2, Direction::Incoming);
+    assert!(timeout(BRIEFLY, one.dial(2, &at, Purpose::Forward)).await.is_err());
+    two.faults().set([]);
+    one.faults().set([]);
+    timeout(SOON, one.dial(2, &at, Purpose::Forward)).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_probe_fails_through_a_cut_link() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let there = two.local_addr().to_string();
+    let probe = async |time| one.probe(2, &there, Instant::now() + time).await;
+    assert!(probe(SOON).await);
+    cut(&two, 1, Direction::Incoming);
+    assert!(!probe(BRIEFLY).await);
+    cut(&two, 1, Direction::Outgoing);
+    assert!(!probe(BRIEFLY).await);
+    two.faults().set([]);
+    assert!(probe(SOON).await);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_write_fails_if_the_other_side_does_not_read() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (_, mut writer) = test_world().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
+    let _unread = listener.accept().await.unwrap();
+    let writing = async { while writer.write_all(&[7; 64 * 1024]).await.is_ok() {} };
+    timeout(4 * SOON, writing).await.expect("TCP alone would wait for ever");
+}
+
+#[tokio::test]
+async fn late_frames_arrive_after_the_delay() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let (mut a, mut b) = pair(&one, &two).await;
+    let delay = Duration::from_millis(60);
+    one.faults().set([((2, Direction::Outgoing), InjectedFault { delay, ..InjectedFault::default() })]);
+    let begun = Instant::now();
+    a.writer.send(b"late").await.unwrap();
+    b.reader.recv().await.unwrap();
+    assert!(begun.elapsed() >= delay);
+}
+
+#[tokio::test]
+async fn the_delays_of_incoming_frames_do_not_add_up() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let (mut a, mut b) = pair(&one, &two).await;
+    let delay = Duration::from_millis(500);
+    two.faults().set([((1, Direction::Incoming), InjectedFault { delay, ..InjectedFault::default() })]);
+    let begun = Instant::now();
+    for number in 0..20 {
+        a.writer.send(&[number]).await.unwrap();
+    }
+    drop(a);
+    for number in 0..20 {
+        assert_eq!(b.reader.recv().await.unwrap(), [number][..]);
+    }
+    assert!((delay..10 * delay).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    assert!(b.reader.recv().await.is_err(), "the end comes after the frames");
+}
+
+#[tokio::test]
+async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
+    let two = links(identity(2)).await;
+    for (garbage, answered) in [(&[0xff_u8; 4096][..], ""), (b"GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 Bad Request\r\n")]
+    {
+        let mut stream = tokio::net::TcpStream::connect(two.local_addr()).await.unwrap();
+        stream.write_all(garbage).await.unwrap();
+        let mut answer = Vec::new();
+        // The connection is closed or reset at once, and only an HTTP client gets an answer.
+        let _ = timeout(SOON, stream.read_to_end(&mut answer)).await.unwrap();
+        assert!(answer.starts_with(answered.as_bytes()) && answer.is_empty() == answered.is_empty());
+    }
+}
+
+/// Each of them could hold a long frame that is never completed.
+#[tokio::test]
+async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let (_older, mut older) = pair(&one, &two).await;
+    let (mut latest, mut accepted) = pair(&one, &two).await;
+    let ended = timeout(SOON, older.reader.recv()).await.expect("it is not read").unwrap_err();
+    assert_eq!(ended.kind(), io::ErrorKind::ConnectionAborted);
+    latest.writer.send(b"x").await.unwrap();
+    assert_eq!(&accepted.reader.recv().await.unwrap()[..], b"x");
+}
+
+#[tokio::test]
+async fn a_megabyte_frame_on_a_vote_connection_is_refused() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let mut accepted = two.accept(Purpose::Election);
+    let mut dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Election).await.unwrap();
+    let mut accepted = accepted.recv().await.unwrap();
+    dialled.writer.send(&vec![0; 1 << 20]).await.unwrap();
+    let refused = timeout(SOON, accepted.reader.recv()).await.unwrap().unwrap_err();
+    assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+}
+
+/// With a node's disk id, an outsider could impersonate that node.
+#[tokio::test]
+async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    two.set_own_info(NodeInfo { disk: 7, ..NodeInfo::default() });
+    let stranger = links(NodeIdentity { cluster: String::new(), ..identity(1) }).await;
+    for (from, purpose, disk) in [(&stranger, Purpose::Founding, 0), (&one, Purpose::Forward, 7)] {
+        let _accepted = two.accept(purpose);
+        from.dial(2, &two.local_addr().to_string(), purpose).await.unwrap();
+        assert_eq!(from.node_infos()[&2].disk, disk, "{purpose:?}");
+    }
+}
+
+/// The side that dialled drops a cut connection without sending a packet.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn an_idle_connection_is_checked_by_both_sides() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let _open = pair(&one, &two).await;
+    let port = format!(":{:04X}", two.local_addr().port());
+    let begun = Instant::now();
+    loop {
+        // Local and remote address, state (1: established), queues, timer (2: keep-alive).
+        let connections = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        let checked = connections.lines().filter(|line| {
+            let fields = line.split_whitespace().collect::<Vec<_>>();
+            (fields[1].ends_with(&port) || fields[2].ends_with(&port))
+                && fields[3] == "01"
+                && fields[5].starts_with("02:")
+        });
+        if checked.count() == 2 {
+            return;
+        }
+        assert!(begun.elapsed() < SOON, "{connections}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// On a lossy network one connection stalls long enough to make a live peer down.
+#[tokio::test]
+async fn a_peer_whose_answers_are_late_gets_pings_and_pongs_over_the_other_connection_too() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let (_stalled, mut accepted) = (two.accept(Purpose::Operations), two.accept(Purpose::Sync));
+    let dir = test_support::temporary();
+    let config = GossipConfig::new(1, [(2, two.local_addr().to_string())].into(), dir.path().to_owned());
+    let _node = gossip::start(config, one.clone()).await.unwrap();
+    let mut to_one = two.dial(1, &one.local_addr().to_string(), Purpose::Sync).await.unwrap();
+    let mut from_one = accepted.recv().await.unwrap();
+    let mut next = async || Envelope::decode(&from_one.reader.recv().await.unwrap()).unwrap().message;
+    timeout(SOON, async { while !matches!(next().await, Message::Ping(_)) {} }).await.expect("a ping");
+    let ping = Envelope { relay: None, message: Message::Ping(Ping { run: 200, sent_ms: 0 }) };
+    to_one.writer.send(&ping.encode()).await.unwrap();
+    timeout(SOON, async { while !matches!(next().await, Message::Pong { .. }) {} }).await.expect("a pong");
+}

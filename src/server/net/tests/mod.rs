@@ -1,0 +1,6 @@
+//! Links between nodes, over real sockets.
+
+mod handshake;
+mod links;
+pub mod rpc;
+mod secure_links;

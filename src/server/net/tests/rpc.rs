@@ -1,0 +1,215 @@
+//! Many requests over one connection, and the errors for requests that get no answer.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::net::fault::{Direction, FaultTable, InjectedFault};
+use crate::net::link::{FRAME_LEN_MAX, Link};
+use crate::net::links::{Links, NodeIdentity, Purpose};
+use crate::net::rpc::{self, LateAnswer, RpcClient, RpcError};
+use crate::tests::clusters::test_world;
+
+const SOON: Duration = Duration::from_secs(20);
+const BRIEFLY: Duration = Duration::from_millis(150);
+
+pub async fn links(node: u64) -> Links {
+    let identity = NodeIdentity { cluster: "test".into(), node, run: node * 100, policy: "oldest".into() };
+    Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await.unwrap()
+}
+
+/// Returns both ends of a connection from node 1 to node 2, and the links of both nodes.
+async fn pair() -> (Link, Link, [Links; 2]) {
+    let (one, two) = (links(1).await, links(2).await);
+    let mut accepted = two.accept(Purpose::Forward);
+    let dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    let other = accepted.recv().await.unwrap();
+    (dialled, other, [one, two])
+}
+
+/// Returns a client that uses this connection.
+fn connected(link: Link, late: LateAnswer) -> RpcClient {
+    let (client, mut queue) = rpc::client(8);
+    tokio::spawn(async move { queue.carry(link, late, || {}).await });
+    client
+}
+
+async fn ask(client: &RpcClient, text: &'static str, time: Duration) -> Result<Bytes, RpcError> {
+    let answer = client.ask(Bytes::from_static(text.as_bytes()), Instant::now() + time);
+    timeout(SOON + SOON, answer).await.expect("the call ends at its deadline")
+}
+
+#[tokio::test]
+async fn answers_find_their_requests_in_whatever_order_they_come() {
+    let (one, two) = (links(1).await, links(2).await);
+    let echo = |_: u64, bytes: &[u8]| {
+        let (text, pause) = (Bytes::copy_from_slice(bytes), 10 * bytes.len() as u64);
+        let answer = async move {
+            sleep(Duration::from_millis(pause)).await;
+            text
+        };
+        (bytes != b"bad").then_some(answer)
+    };
+    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), echo));
+    let dial = async || one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    let client = connected(dial().await, LateAnswer::ClosesSilentConnection);
+    let (slow, fast, none) =
+        tokio::join!(ask(&client, "a slow request", SOON), ask(&client, "f", SOON), ask(&client, "", SOON));
+    assert_eq!(
+        (&slow.unwrap()[..], &fast.unwrap()[..], &none.unwrap()[..]),
+        (&b"a slow request"[..], &b"f"[..], &b""[..])
+    );
+    // An unreadable request closes the connection, and all requests over it are lost at once.
+    let (pending, bad) = tokio::join!(
+        ask(
+            &client,
+            "a much slower request, of one second or so: xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx",
+            SOON
+        ),
+        ask(&client, "bad", SOON)
+    );
+    assert_eq!((pending, bad), (Err(RpcError::Lost), Err(RpcError::Lost)));
+}
+
+#[tokio::test]
+async fn a_request_that_never_reached_a_connection_was_not_sent() {
+    let (client, mut queue) = rpc::client(1);
+    assert_eq!(ask(&client, "x", BRIEFLY).await, Err(RpcError::NotSent));
+    // The withdrawn request still takes the only place in the queue.
+    assert_eq!(ask(&client, "y", SOON).await, Err(RpcError::Overloaded));
+    let (other_client, mut other_queue) = rpc::client(8);
+    let (answer, ()) = tokio::join!(ask(&other_client, "x", SOON), async {
+        assert!(other_queue.wait().await);
+        other_queue.give_up();
+    });
+    assert_eq!(answer, Err(RpcError::NotSent));
+    // A connection that comes later does not send the withdrawn request.
+    let (link, mut other, _links) = pair().await;
+    tokio::spawn(async move { queue.carry(link, LateAnswer::ClosesSilentConnection, || {}).await });
+    assert!(timeout(BRIEFLY, other.reader.recv()).await.is_err(), "a withdrawn request has arrived");
+}
+
+#[tokio::test]
+async fn a_request_that_is_longer_than_a_frame_fails_alone() {
+    let (link, mut other, _links) = pair().await;
+    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let long = Bytes::from(vec![0; FRAME_LEN_MAX]);
+    assert_eq!(client.ask(long, Instant::now() + SOON).await, Err(RpcError::Overloaded));
+    let (_, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
+    assert_eq!(read.unwrap().len(), 8 + 1);
+}
+
+#[tokio::test]
+async fn a_request_that_reached_a_connection_may_have_arrived() {
+    // The peer reads the request and never answers.
+    let (link, mut other, _links) = pair().await;
+    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let (answer, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
+    assert_eq!((answer, read.unwrap().len()), (Err(RpcError::Lost), 8 + 1));
+    // The peer reads the request, and then the connection breaks.
+    let (link, mut other, _links) = pair().await;
+    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let begun = Instant::now();
+    let (answer, ()) = tokio::join!(ask(&client, "x", SOON), async {
+        other.reader.recv().await.unwrap();
+        drop(other);
+    });
+    assert_eq!(answer, Err(RpcError::Lost));
+    assert!(begun.elapsed() < SOON, "the error comes as soon as the connection breaks");
+}
+
+/// All callers of a node share its connection to the leader.
+#[tokio::test]
+async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
+    let (link, mut other, _links) = pair().await;
+    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let hurried = async {
+        for _ in 0..5 {
+            assert_eq!(ask(&client, "now", Duration::from_millis(1)).await, Err(RpcError::Lost));
+            sleep(BRIEFLY / 2).await;
+        }
+    };
+    let answering = async {
+        let first = other.reader.recv().await.unwrap();
+        sleep(BRIEFLY * 4).await;
+        other.writer.send(&first).await.unwrap();
+    };
+    let (patient, (), ()) = tokio::join!(ask(&client, "x", SOON), hurried, answering);
+    assert_eq!(&patient.unwrap()[..], b"x");
+}
+
+#[tokio::test]
+async fn a_connection_that_is_silent_for_long_is_closed() {
+    let (link, mut other, _links) = pair().await;
+    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let (late, patient, read) = tokio::join!(ask(&client, "a", BRIEFLY), ask(&client, "b", SOON + SOON), async {
+        while other.reader.recv().await.is_ok() {}
+    });
+    assert_eq!((late, patient, read), (Err(RpcError::Lost), Err(RpcError::Lost), ()));
+}
+
+#[tokio::test]
+async fn a_request_that_a_cut_link_holds_back_never_arrives() {
+    let (link, mut other, [one, _two]) = pair().await;
+    let client = connected(link, LateAnswer::ClosesConnection);
+    one.faults().set([((2, Direction::Outgoing), InjectedFault { drop: true, ..InjectedFault::default() })]);
+    assert_eq!(ask(&client, "stale", BRIEFLY).await, Err(RpcError::Lost));
+    // The connection is closed before the link is healed.
+    sleep(5 * BRIEFLY).await;
+    one.faults().set([]);
+    let read = timeout(SOON, other.reader.recv()).await.expect("the connection is closed");
+    assert!(read.is_err(), "{read:?}");
+}
+
+/// Returns the frame of a request.
+fn request(id: u64, len: usize) -> Vec<u8> {
+    let mut frame = vec![0; 8 + len];
+    frame[..8].copy_from_slice(&id.to_le_bytes());
+    frame
+}
+
+#[tokio::test]
+async fn requests_wait_in_the_connection_while_many_bytes_are_being_answered() {
+    let (one, two) = (links(1).await, links(2).await);
+    let begun = Arc::new(AtomicUsize::new(0));
+    let counter = begun.clone();
+    let answer = move |_: u64, _: &[u8]| {
+        counter.fetch_add(1, Ordering::Relaxed);
+        Some(std::future::pending::<Bytes>())
+    };
+    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), answer));
+    let mut link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    let sending = async {
+        for id in 0..10 {
+            link.writer.send(&request(id, FRAME_LEN_MAX / 2 - 8)).await.unwrap();
+        }
+    };
+    assert!(timeout(Duration::from_secs(1), sending).await.is_err(), "all were read");
+    assert!((1..=4).contains(&begun.load(Ordering::Relaxed)), "{begun:?}");
+}
+
+#[tokio::test]
+async fn a_peer_that_does_not_read_its_answers_loses_its_connection() {
+    let (one, two) = (links(1).await, links(2).await);
+    let made = Arc::new(AtomicUsize::new(0));
+    let counter = made.clone();
+    let answer = move |_: u64, _: &[u8]| {
+        counter.fetch_add(1, Ordering::Relaxed);
+        Some(std::future::ready(Bytes::from(vec![0; FRAME_LEN_MAX / 4])))
+    };
+    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), answer));
+    let mut link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    let begun = Instant::now();
+    for id in 0.. {
+        if link.writer.send(&request(id, 0)).await.is_err() {
+            break;
+        }
+        assert!(begun.elapsed() < SOON, "the connection stays open");
+        sleep(Duration::from_millis(10)).await;
+    }
+    // TCP alone would close the connection two seconds later.
+    assert!(made.load(Ordering::Relaxed) < 40, "{made:?}");
+}

@@ -1,0 +1,229 @@
+//! Links between nodes with mutual TLS and the cluster's key.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use test_support::certificates::Authority;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::net::cluster_key::ClusterKeys;
+use crate::net::fault::{Direction, FaultTable, InjectedFault};
+use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
+use crate::net::tls::{PeerTls, certificate_name};
+use crate::tests::clusters::test_world;
+
+const SOON: Duration = Duration::from_secs(20);
+const BRIEFLY: Duration = Duration::from_millis(150);
+
+fn identity(node: u64, run: u64) -> NodeIdentity {
+    NodeIdentity { cluster: "test".into(), node, run, policy: "oldest".into() }
+}
+
+fn key(byte: u8) -> String {
+    format!("{byte:02x}").repeat(32)
+}
+
+/// Returns a configuration with a certificate for this node id. Any node can use it.
+fn tls(authority: &Authority, dir: &Path, named: u64) -> PeerTls {
+    let (ca, name) = (authority.file(dir, "ca"), format!("node-{named}"));
+    let files = authority.issue(dir, &name, &certificate_name(&name));
+    PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, &name).unwrap()
+}
+
+fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
+    PeerSecurity {
+        tls: Arc::new(ArcSwap::from_pointee(tls)),
+        keys: Arc::new(ArcSwap::from_pointee(ClusterKeys::parse(keys).unwrap())),
+    }
+}
+
+async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> Links {
+    let at = "127.0.0.1:0".parse().unwrap();
+    let transport = test_world().network;
+    let bound = transport.bind(at).await.unwrap();
+    let name = format!("node-{}", identity.node);
+    let links = Links::new(transport, bound, identity, FaultTable::new(1), security);
+    links.set_own_info(NodeInfo { name, ..NodeInfo::default() });
+    links
+}
+
+/// An authority, and the directory with its files.
+struct Cluster {
+    authority: Authority,
+    dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        Self { authority: Authority::new(), dir: tempfile::tempdir().unwrap() }
+    }
+
+    fn tls(&self, named: u64) -> PeerTls {
+        tls(&self.authority, self.dir.path(), named)
+    }
+
+    async fn node(&self, node: u64, run: u64) -> Links {
+        bind(identity(node, run), Some(security(self.tls(node), &key(1)))).await
+    }
+}
+
+/// Completes a handshake.
+async fn shake_hands(one: &Links, two: &Links) {
+    let mut accepted = two.accept(Purpose::Forward);
+    let to = two.identity().node;
+    timeout(SOON, one.dial(to, &two.local_addr().to_string(), Purpose::Forward)).await.unwrap().unwrap();
+    timeout(SOON, accepted.recv()).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn frames_and_faults_are_the_same_through_tls() {
+    let cluster = Cluster::new();
+    let (one, two) = (cluster.node(1, 100).await, cluster.node(2, 200).await);
+    let mut accepted = two.accept(Purpose::Forward);
+    let mut a = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
+    let mut b = accepted.recv().await.unwrap();
+    assert_eq!((a.peer, a.peer_run, b.peer, b.peer_run), (2, 200, 1, 100));
+    let large = vec![7u8; 3_000_000];
+    let sender = tokio::spawn(async move {
+        a.writer.send(b"first").await.unwrap();
+        a.writer.send(&large).await.unwrap();
+        a
+    });
+    assert_eq!(&b.reader.recv().await.unwrap()[..], b"first");
+    assert_eq!(b.reader.recv().await.unwrap().len(), 3_000_000);
+    let mut a = sender.await.unwrap();
+    one.faults().set([((2, Direction::Outgoing), InjectedFault { drop: true, ..InjectedFault::default() })]);
+    a.writer.send(b"held").await.unwrap();
+    assert!(timeout(BRIEFLY, b.reader.recv()).await.is_err());
+    b.writer.send(b"back").await.unwrap();
+    assert_eq!(&timeout(SOON, a.reader.recv()).await.unwrap().unwrap()[..], b"back");
+    one.faults().set([]);
+    assert_eq!(&timeout(SOON, b.reader.recv()).await.unwrap().unwrap()[..], b"held");
+    // The peer sees the end when the writing half alone is dropped, as with plain TCP.
+    let (reader, writer) = (a.reader, a.writer);
+    drop(writer);
+    assert!(timeout(SOON, b.reader.recv()).await.unwrap().is_err());
+    drop(reader);
+    assert!(one.probe(2, &two.local_addr().to_string(), Instant::now() + SOON).await);
+}
+
+async fn refusal(from: &Links, at: &Links) -> String {
+    let to = at.identity().node;
+    match timeout(SOON, from.dial(to, &at.local_addr().to_string(), Purpose::Forward)).await.unwrap() {
+        Err(DialError::Refused(why)) => {
+            assert!(!why.contains('\n'), "{why}");
+            assert_eq!(from.refusals().borrow().of(to), Some(why.as_str()));
+            why
+        }
+        Err(e) => panic!("{e}"),
+        Ok(_) => panic!("accepted"),
+    }
+}
+
+/// Waits for a rejected connection at a node, and returns its log line.
+async fn rejection_at(links: &Links) -> String {
+    let begun = Instant::now();
+    loop {
+        if let Some(last) = links.rejected().last {
+            return last;
+        }
+        assert!(begun.elapsed() < SOON);
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_certificate_has_to_name_the_node_that_shows_it() {
+    let cluster = Cluster::new();
+    let _accepted = cluster.node(1, 100).await;
+    let two = cluster.node(2, 200).await;
+    let _taken = two.accept(Purpose::Forward);
+    // A node that says it is node 1 shows node 9's certificate.
+    let thief = bind(identity(1, 100), Some(security(cluster.tls(9), &key(1)))).await;
+    let why = refusal(&thief, &two).await;
+    assert!(why.contains("node-1.quorate"), "{why}");
+    assert_eq!(two.refusals().borrow().of(1), Some(why.as_str()));
+    // A node that answers as node 2 shows node 9's certificate.
+    let impostor = bind(identity(2, 200), Some(security(cluster.tls(9), &key(1)))).await;
+    let _taken = impostor.accept(Purpose::Forward);
+    let one = cluster.node(1, 100).await;
+    assert!(refusal(&one, &impostor).await.contains("node-2.quorate"));
+    // The operator is warned when the node starts.
+    let files = cluster.authority.issue(cluster.dir.path(), "own", &certificate_name("node-9"));
+    let ca = cluster.authority.file(cluster.dir.path(), "ca");
+    let error = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, "node-1").err().unwrap().to_string();
+    assert!(error.contains("node-1.quorate") && error.contains("own.crt"), "{error}");
+}
+
+/// An authority may have signed certificates for others, too.
+#[tokio::test]
+async fn a_node_without_the_cluster_key_is_refused_in_both_directions() {
+    let cluster = Cluster::new();
+    let one = cluster.node(1, 100).await;
+    let _taken = one.accept(Purpose::Forward);
+    let thief = bind(identity(77, 1), Some(security(cluster.tls(77), &key(2)))).await;
+    let why = refusal(&thief, &one).await;
+    assert!(why.contains("--cluster-key-file"), "{why}");
+    // This node accepts the right key, and has to prove the same.
+    let both = format!("{}\n{}", key(2), key(1));
+    let impostor = bind(identity(2, 200), Some(security(cluster.tls(2), &both))).await;
+    let _taken = impostor.accept(Purpose::Forward);
+    let why = refusal(&one, &impostor).await;
+    assert!(why.contains("--cluster-key-file"), "{why}");
+}
+
+#[tokio::test]
+async fn a_node_without_a_certificate_of_the_authority_is_refused_with_one_line_on_both_sides() {
+    let (cluster, other) = (Cluster::new(), Cluster::new());
+    let two = cluster.node(2, 200).await;
+    let foreign = other.node(1, 100).await;
+    assert!(refusal(&foreign, &two).await.contains("certificates"));
+    assert!(rejection_at(&two).await.contains("TLS"));
+    // A node with TLS and a node without refuse each other.
+    let (two, plain) = (cluster.node(2, 200).await, bind(identity(1, 100), None).await);
+    assert!(refusal(&plain, &two).await.contains("--peer-cert"));
+    assert!(rejection_at(&two).await.contains("TLS"));
+    let one = cluster.node(1, 100).await;
+    let plain = bind(identity(2, 200), None).await;
+    assert!(refusal(&one, &plain).await.contains("--peer-cert"));
+    assert!(rejection_at(&plain).await.contains("--peer-cert"));
+}
+
+#[tokio::test]
+async fn slow_handshakes_time_out_and_do_not_keep_other_nodes_out() {
+    let cluster = Cluster::new();
+    let (one, two) = (cluster.node(1, 100).await, cluster.node(2, 200).await);
+    let mut slow = Vec::new();
+    for sent in [&b""[..], b"\x16", b"\x16\x03\x01\x02\x00\x01", b"GET / HTTP/1.1\r\n"] {
+        let mut stream = TcpStream::connect(two.local_addr()).await.unwrap();
+        stream.write_all(sent).await.unwrap();
+        slow.push(stream);
+    }
+    shake_hands(&one, &two).await;
+    for mut stream in slow {
+        let _ = timeout(SOON, stream.read_to_end(&mut Vec::new())).await.expect("the connection is closed");
+    }
+}
+
+#[tokio::test]
+async fn the_cluster_key_is_changed_while_nodes_run() {
+    let cluster = Cluster::new();
+    let (old, new) = (key(1), key(2));
+    let secured = [1, 2].map(|node| security(cluster.tls(node), &old));
+    let one = bind(identity(1, 100), Some(secured[0].clone())).await;
+    let two = bind(identity(2, 200), Some(secured[1].clone())).await;
+    let set_keys = |at: usize, text: &str| secured[at].keys.store(Arc::new(ClusterKeys::parse(text).unwrap()));
+    for text in [format!("{old}\n{new}"), format!("{new}\n{old}"), new] {
+        for at in 0..2 {
+            set_keys(at, &text);
+            shake_hands(&one, &two).await;
+            shake_hands(&two, &one).await;
+        }
+    }
+    set_keys(0, &old);
+    assert!(refusal(&one, &two).await.contains("--cluster-key-file"));
+}

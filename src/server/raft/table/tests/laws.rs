@@ -1,0 +1,375 @@
+//! Properties that hold after any sequence of steps.
+
+use std::collections::BTreeSet;
+
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+use quorate_api::{
+    Action, Answer, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, Refusal, Revision, Token,
+    UnixMillis,
+};
+
+use crate::raft::snapshot_format::{self, SnapshotContent};
+use crate::raft::step::Step;
+use crate::raft::table::{ENDED_KEPT_MAX, Events, LeaseEvent, RELEASES_PER_EVENT_MAX, Table};
+
+fn action() -> impl Strategy<Value = Action> {
+    let key = || prop_oneof![Just("a"), Just("b"), Just("c")];
+    let meta = || prop_oneof![Just("{}"), Just(r#"{"m":1}"#)];
+    let lease = || option::weighted(0.4, prop_oneof![Just("l"), Just("m")]);
+    let token = || (0..40_u64).prop_map(Token::Cp);
+    let condition = prop_oneof![
+        4 => Just(Condition::Free),
+        1 => Just(Condition::Takeover),
+        2 => token().prop_map(Condition::Token),
+        2 => (0..40_u64).prop_map(|revision| Condition::Unchanged(Revision::Cp(revision))),
+        1 => Just(Condition::Present),
+        1 => Just(Condition::Absent),
+    ];
+    prop_oneof![
+        3 => (key(), key(), meta(), lease(), condition).prop_map(|(name, owner, meta, lease, condition)| {
+            Action::Register {
+                name: name.parse().unwrap(),
+                owner: owner.parse().unwrap(),
+                meta: meta.parse().unwrap(),
+                lease: lease.map(|id| id.parse().unwrap()),
+                condition,
+            }
+        }),
+        1 => (key(), option::of(token())).prop_map(|(name, token)| Action::Unregister { name: name.parse().unwrap(), token }),
+        2 => (key(), key(), meta(), lease()).prop_map(|(group, member, meta, lease)| Action::Join {
+            group: group.parse().unwrap(),
+            member: member.parse().unwrap(),
+            meta: meta.parse().unwrap(),
+            lease: lease.map(|id| id.parse().unwrap()),
+        }),
+        1 => (key(), key(), option::of(token())).prop_map(|(group, member, token)| Action::Leave {
+            group: group.parse().unwrap(),
+            member: member.parse().unwrap(),
+            token,
+        }),
+        2 => (prop_oneof![Just("l"), Just("m")], 1_000..1_002_u64).prop_map(|(lease, ttl_ms)| Action::CreateLease {
+            lease: Some(lease.parse().unwrap()),
+            ttl_ms,
+            credential: None,
+        }),
+        1 => prop_oneof![Just("l"), Just("m")].prop_map(|lease| Action::RevokeLease { lease: lease.parse().unwrap(), by: None }),
+    ]
+}
+
+/// Generates one step. Leases have no chosen id: each is named by a revision at which a lease may
+/// have begun.
+fn step() -> impl Strategy<Value = Step> {
+    let number = || vec(1..40_u64, 1..3);
+    let command = || {
+        (action(), 1..4_u64, 0..1_000_u64).prop_map(|(action, node, at)| Command { action, node, at: UnixMillis(at) })
+    };
+    prop_oneof![
+        8 => command().prop_map(Step::Command),
+        1 => vec(command(), 0..4).prop_map(Step::Batch),
+        1 => number().prop_map(|leases| Step::Expire { leases }),
+        1 => prop_oneof![Just("l"), Just("m")].prop_map(|lease| Step::Revoke { lease: lease.parse().unwrap(), by: None }),
+        2 => (1..40_u64, 0..3_u64).prop_map(|(lease, entries_max)| Step::Release { lease, entries_max }),
+    ]
+}
+
+fn commands() -> impl Strategy<Value = Vec<Command>> {
+    let command = (action(), 1..4_u64, 0..1_000_u64);
+    vec(command.prop_map(|(action, node, at)| Command { action, node, at: UnixMillis(at) }), 0..60)
+}
+
+fn changes(outcome: &Outcome, before: &Table, command: &Command) -> bool {
+    match outcome {
+        Outcome::Granted { .. } | Outcome::LeaseCreated { .. } | Outcome::Ended(EndTime::Now) => true,
+        Outcome::Ended(EndTime::Before) | Outcome::LeaseHeld { .. } | Outcome::Refused(_) => false,
+        // Held: only if it was not just so already.
+        Outcome::Held { entry } => {
+            let earlier = match &command.action {
+                Action::Register { name, .. } => before.name(name),
+                Action::Join { group, member, .. } => before.member(group, member),
+                Action::Unregister { .. }
+                | Action::Leave { .. }
+                | Action::CreateLease { .. }
+                | Action::RevokeLease { .. } => None,
+            };
+            earlier.as_ref() != Some(entry)
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn the_revision_counts_changes_but_not_refusals(commands in commands()) {
+        let mut table = Table::default();
+        for command in &commands {
+            let before = table.clone();
+            let outcome = table.apply(command, &mut Events::default());
+            if changes(&outcome, &before, command) {
+                prop_assert_eq!(table.revision(), before.revision() + 1);
+            } else {
+                prop_assert_eq!(&table, &before);
+            }
+        }
+    }
+
+    #[test]
+    fn tokens_only_rise_and_are_never_given_twice(commands in commands()) {
+        let mut table = Table::default();
+        let mut last = 0;
+        for command in &commands {
+            if let Outcome::Granted { entry, .. } = table.apply(command, &mut Events::default()) {
+                let Token::Cp(token) = entry.token else { panic!("{entry:?}") };
+                prop_assert!(token > last);
+                prop_assert_eq!(token, table.revision());
+                last = token;
+            }
+        }
+    }
+
+    #[test]
+    fn a_lookup_finds_the_entry_that_was_granted(commands in commands()) {
+        let mut table = Table::default();
+        for command in &commands {
+            let outcome = table.apply(command, &mut Events::default());
+            let found = match &command.action {
+                Action::Register { name, .. } | Action::Unregister { name, .. } => table.name(name),
+                Action::Join { group, member, .. } | Action::Leave { group, member, .. } => table.member(group, member),
+                Action::CreateLease { .. } | Action::RevokeLease { .. } => None,
+            };
+            match outcome {
+                Outcome::Granted { entry, .. } | Outcome::Held { entry } => prop_assert_eq!(found, Some(entry)),
+                Outcome::Ended(EndTime::Now) | Outcome::Refused(Refusal::NotFound) => prop_assert_eq!(found, None),
+                Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => prop_assert_eq!(found, None),
+                Outcome::Ended(EndTime::Before) => {}
+                Outcome::Refused(_) => {}
+            }
+        }
+    }
+
+    #[test]
+    fn a_safe_retry_finds_the_first_one_done(commands in commands(), last in action()) {
+        let mut table = Table::default();
+        for command in &commands {
+            table.apply(command, &mut Events::default());
+        }
+        let last = Command { action: last, node: 1, at: UnixMillis(7) };
+        let first = table.apply(&last, &mut Events::default());
+        let between = table.clone();
+        if !last.action.retry_is_safe() {
+            return Ok(());
+        }
+        let second = table.apply(&last, &mut Events::default());
+        prop_assert_eq!(&table, &between);
+        match (first, second) {
+            (Outcome::Granted { entry: first, .. } | Outcome::Held { entry: first }, Outcome::Held { entry: second }) => {
+                prop_assert_eq!(first, second);
+            }
+            (Outcome::Ended(_), Outcome::Ended(EndTime::Before)) => {}
+            (Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. }, Outcome::LeaseHeld { .. }) => {}
+            (Outcome::Refused(first), Outcome::Refused(second)) => prop_assert_eq!(first, second),
+            (first, second) => prop_assert!(false, "{:?} then {:?}", first, second),
+        }
+    }
+
+    #[test]
+    fn replicas_and_their_decoded_copies_compute_the_same_state(steps in vec(step(), 0..60), cut in 0..60_usize) {
+        let mut one = Table::default();
+        let mut other = Table::default();
+        for (at, step) in steps.iter().enumerate() {
+            if at == cut {
+                other = copied(other);
+                prop_assert_eq!(&other, &one);
+            }
+            prop_assert_eq!(one.apply_step(step, &mut Events::default()), other.apply_step(step, &mut Events::default()));
+        }
+        prop_assert_eq!(&one, &other);
+        let bytes = postcard::to_allocvec(&steps).unwrap();
+        prop_assert_eq!(postcard::from_bytes::<Vec<Step>>(&bytes).unwrap(), steps);
+    }
+
+    #[test]
+    fn pages_of_any_length_make_up_the_whole_list(commands in commands(), limit in 1..5_usize) {
+        let mut table = Table::default();
+        for command in &commands {
+            table.apply(command, &mut Events::default());
+        }
+        let whole = Query::Names { page: Page::default() };
+        let Answer::Entries { entries: whole, next: None } = table.query(&whole) else { panic!("one page holds all") };
+        let (mut pieces, mut after) = (Vec::new(), None);
+        loop {
+            let query = Query::Names { page: Page { prefix: String::new(), after: after.clone(), limit } };
+            let Answer::Entries { entries, next } = table.query(&query) else { panic!("names are entries") };
+            prop_assert!(entries.len() <= limit);
+            pieces.extend(entries);
+            after = next;
+            if after.is_none() {
+                break;
+            }
+        }
+        prop_assert_eq!(pieces, whole);
+    }
+
+    #[test]
+    fn each_revision_is_one_event_and_nothing_else_changes(steps in vec(step(), 0..60)) {
+        let mut table = Table::default();
+        for step in &steps {
+            let before = table.clone();
+            let mut events = Events::default();
+            table.apply_step(step, &mut events);
+            let counted = events.change_sets.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
+            let made = (before.revision() + 1..=table.revision()).map(Revision::Cp).collect::<Vec<_>>();
+            prop_assert_eq!(counted, made);
+            if events.change_sets.is_empty() {
+                prop_assert_eq!(entries(&table), entries(&before));
+            }
+        }
+    }
+
+    #[test]
+    fn a_lease_lists_exactly_its_entries_and_an_ended_lease_has_none(steps in vec(step(), 0..60)) {
+        let mut table = Table::default();
+        let mut live = BTreeSet::new();
+        for step in &steps {
+            let mut events = Events::default();
+            table.apply_step(step, &mut events);
+            for event in &events.leases {
+                match event {
+                    LeaseEvent::Began { number, .. } => prop_assert!(live.insert(*number)),
+                    LeaseEvent::Ended { number } => prop_assert!(live.remove(number)),
+                }
+            }
+            prop_assert_eq!(table.leases().map(|facts| facts.number).collect::<BTreeSet<_>>(), live.clone());
+            let all = entries(&table);
+            let mut bound = 0;
+            for lease in ["l", "m"].map(|id| id.parse::<LeaseId>().unwrap()) {
+                let named = all.iter().filter(|entry| entry.lease.as_ref() == Some(&lease)).cloned().collect::<Vec<_>>();
+                bound += named.len();
+                match table.query(&Query::Lease { lease: lease.clone(), page: Page { limit: 1_000, ..Page::default() } }) {
+                    Answer::Lease(status) => {
+                        prop_assert_eq!(table.renewable(&lease, None).unwrap().entries, named.len() as u64);
+                        prop_assert_eq!(status.entries, named);
+                    }
+                    Answer::Refused(_) => prop_assert!(named.is_empty()),
+                    other => prop_assert!(false, "{:?}", other),
+                }
+            }
+            prop_assert_eq!(bound, all.iter().filter(|entry| entry.lease.is_some()).count());
+            prop_assert_eq!(table.check(), Ok(()));
+        }
+    }
+}
+
+/// Returns the table after a round trip through a snapshot.
+fn copied(table: Table) -> Table {
+    let mut pieces = Vec::new();
+    let mut take = |piece| {
+        pieces.push(Ok(piece));
+        Ok(())
+    };
+    snapshot_format::encode(&SnapshotContent { table, ..SnapshotContent::default() }, &mut take).unwrap();
+    snapshot_format::decode::<bytes::Bytes>(pieces.into_iter()).unwrap().table
+}
+
+/// Returns all names, then all members, in the order in which a lease lists them.
+fn entries(table: &Table) -> Vec<quorate_api::Entry> {
+    let page = || Page { limit: 1_000, ..Page::default() };
+    let listed = |query| match table.query(&query) {
+        Answer::Entries { entries, .. } => entries,
+        other => panic!("{other:?}"),
+    };
+    let mut all = listed(Query::Names { page: page() });
+    for group in ["a", "b", "c"] {
+        all.extend(listed(Query::Members { group: group.parse().unwrap(), page: page(), node: None }));
+    }
+    all
+}
+
+fn done(table: &mut Table, action: Action) -> (Outcome, Events) {
+    let mut events = Events::default();
+    let outcome = table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut events);
+    (outcome, events)
+}
+
+fn create(lease: &str) -> Action {
+    Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms: 1_000, credential: None }
+}
+
+fn join(member: usize, lease: &str) -> Action {
+    let (group, member) = ("g".parse().unwrap(), format!("m{member:06}").parse().unwrap());
+    Action::Join { group, member, meta: "{}".parse().unwrap(), lease: Some(lease.parse().unwrap()) }
+}
+
+#[test]
+fn a_lease_with_very_many_entries_ends_in_several_revisions_at_once() {
+    let mut table = Table::default();
+    done(&mut table, create("l"));
+    for member in 0..2 * RELEASES_PER_EVENT_MAX + 1 {
+        done(&mut table, join(member, "l"));
+    }
+    let before = table.revision();
+    let mut events = Events::default();
+    table.apply_step(&Step::Expire { leases: vec![1] }, &mut events);
+    assert_eq!(table.revision(), before + 3);
+    let lengths = events.change_sets.iter().map(|event| event.changes.len()).collect::<Vec<_>>();
+    assert_eq!(lengths, [RELEASES_PER_EVENT_MAX + 1, RELEASES_PER_EVENT_MAX, 1]);
+    assert_eq!(entries(&table), []);
+}
+
+/// Protocol C5: no step takes long, and yet nobody sees a half-ended lease.
+#[test]
+fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
+    let mut table = Table::default();
+    done(&mut table, create("l"));
+    (0..10).for_each(|member| drop(done(&mut table, join(member, "l"))));
+    let release = Step::Release { lease: 1, entries_max: 4 };
+    let mut events = Events::default();
+    table.apply_step(&release, &mut events);
+    assert_eq!(
+        (events.leases.clone(), events.change_sets[0].changes.len()),
+        (vec![LeaseEvent::Ended { number: 1 }], 5)
+    );
+    let members = |table: &Table| {
+        let page = Page { limit: 1_000, ..Page::default() };
+        match table.query(&Query::Members { group: "g".parse().unwrap(), page, node: None }) {
+            Answer::Entries { entries, .. } => entries.len(),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(members(&table), 0);
+    let groups = |table: &Table| table.query(&Query::Groups { page: Page::default() });
+    assert_eq!(groups(&table), Answer::Groups { groups: Vec::new(), next: None });
+
+    // Its client comes back under the same id: what it registers now is another grant.
+    done(&mut table, create("l"));
+    let (outcome, events) = done(&mut table, join(9, "l"));
+    assert!(matches!(outcome, Outcome::Granted { .. }), "{outcome:?}");
+    assert!(matches!(events.change_sets[0].changes[..], [Change::Left { .. }, Change::Joined { .. }]), "{events:?}");
+    let mut table = copied(table);
+    for left in [4, 1] {
+        assert_eq!(table.ending().first(), Some(1));
+        let mut events = Events::default();
+        table.apply_step(&release, &mut events);
+        assert_eq!(events.change_sets[0].changes.len(), left);
+    }
+    assert!(table.ending().is_empty());
+    assert_eq!(members(&table), 1);
+    assert_eq!(table.check(), Ok(()));
+}
+
+#[test]
+fn a_lease_that_ended_long_ago_is_forgotten() {
+    let mut table = Table::default();
+    for at in 0..=ENDED_KEPT_MAX {
+        let lease = format!("lease-{at}");
+        done(&mut table, create(&lease));
+        done(&mut table, Action::RevokeLease { lease: lease.parse().unwrap(), by: None });
+    }
+    let refused =
+        |at: usize, table: &Table| table.renewable(&format!("lease-{at}").parse().unwrap(), None).unwrap_err();
+    assert_eq!(refused(0, &table), Refusal::LeaseUnknown);
+    assert_eq!(refused(1, &table), Refusal::LeaseExpired);
+    assert_eq!(refused(ENDED_KEPT_MAX, &table), Refusal::LeaseExpired);
+}

@@ -1,0 +1,88 @@
+//! The replicated table: golden scripts ([`script`]), and properties after any steps ([`laws`]).
+
+mod laws;
+mod script;
+
+use quorate_api::{Action, Answer, Command, Group, Meta, Page, Query, UnixMillis};
+use script::Script;
+use test_support::root;
+
+use crate::raft::table::{Events, Table};
+
+fn run(script: &str) {
+    let path = root().join("tests/scripts/table").join(script);
+    goldenscript::run(&mut Script::default(), path).unwrap();
+}
+
+#[test]
+fn a_name_has_one_owner() {
+    run("register.txt");
+}
+
+#[test]
+fn a_token_ends_only_its_own_grant() {
+    run("unregister.txt");
+}
+
+#[test]
+fn a_takeover_is_not_a_handover() {
+    run("takeover.txt");
+}
+
+#[test]
+fn conditions_are_checked_against_the_current_entry() {
+    run("conditions.txt");
+}
+
+#[test]
+fn a_group_has_any_number_of_members() {
+    run("groups.txt");
+}
+
+#[test]
+fn a_list_comes_in_pages_in_byte_order() {
+    run("pages.txt");
+}
+
+#[test]
+fn one_page_reads_only_a_part_of_a_large_group() {
+    let mut table = Table::default();
+    let group = "g".parse::<Group>().unwrap();
+    for at in 0..25_000_u64 {
+        let (group, member) = (group.clone(), format!("m{at:05}").parse().unwrap());
+        let action = Action::Join { group, member, meta: Meta::empty(), lease: None };
+        let node = if at % 10_000 == 1 { 2 } else { 1 };
+        table.apply(&Command { action, node, at: UnixMillis(0) }, &mut Events::default());
+    }
+    let (mut pages, mut page) = (Vec::new(), Page::default());
+    loop {
+        let query = Query::Members { group: group.clone(), page: page.clone(), node: Some(2) };
+        let Answer::Entries { entries, next } = table.query(&query) else { panic!("members are entries") };
+        pages.push(entries.len());
+        match next {
+            Some(_) => page.after = next,
+            None => break,
+        }
+    }
+    assert_eq!(pages, [1, 1, 1]);
+}
+
+#[test]
+fn a_lease_is_created_once_and_ends_once() {
+    run("leases.txt");
+}
+
+#[test]
+fn all_entries_of_a_lease_end_in_one_revision() {
+    run("lease_ends.txt");
+}
+
+#[test]
+fn a_lease_holds_the_tokens_of_its_entries_and_no_others() {
+    run("tokens.txt");
+}
+
+#[test]
+fn each_revision_is_one_change_set() {
+    run("events.txt");
+}

@@ -1,0 +1,361 @@
+//! Golden scripts: their commands are applied to a table, and the results are printed.
+
+use std::error::Error;
+use std::fmt::Write as _;
+
+use goldenscript::{Command as Line, Context, Runner};
+use quorate_api::{
+    Action, Answer, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta, NodeId, Outcome,
+    PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, TokenDigest, UnixMillis,
+};
+
+use crate::raft::step::Step;
+use crate::raft::table::{Events, Table};
+
+#[derive(goldenscript::Command)]
+enum ScriptCommand {
+    /// register NAME OWNER [meta=JSON] [lease=ID] [token=T] [unchanged=R] [takeover=true]
+    /// [present=true] [absent=true]
+    Register {
+        name: String,
+        owner: String,
+        #[arg(key)]
+        meta: Option<String>,
+        #[arg(key)]
+        lease: Option<String>,
+        #[arg(key)]
+        token: Option<u64>,
+        #[arg(key)]
+        unchanged: Option<u64>,
+        #[arg(key, optional)]
+        takeover: bool,
+        #[arg(key, optional)]
+        present: bool,
+        #[arg(key, optional)]
+        absent: bool,
+    },
+    Unregister {
+        name: String,
+        #[arg(key)]
+        token: Option<u64>,
+    },
+    Whereis {
+        name: String,
+        #[arg(key)]
+        token: Option<u64>,
+    },
+    Names {
+        #[arg(key)]
+        prefix: Option<String>,
+        #[arg(key)]
+        after: Option<String>,
+        #[arg(key)]
+        limit: Option<usize>,
+    },
+    Join {
+        group: String,
+        member: String,
+        #[arg(key)]
+        meta: Option<String>,
+        #[arg(key)]
+        lease: Option<String>,
+    },
+    Leave {
+        group: String,
+        member: String,
+        #[arg(key)]
+        token: Option<u64>,
+    },
+    Members {
+        group: String,
+        #[arg(key)]
+        after: Option<String>,
+        #[arg(key)]
+        limit: Option<usize>,
+        #[arg(key)]
+        node: Option<NodeId>,
+    },
+    Groups {
+        #[arg(key)]
+        prefix: Option<String>,
+        #[arg(key)]
+        limit: Option<usize>,
+    },
+    /// lease ID [ttl=MS] [by=CREDENTIAL]: creates a lease. With `any` the table chooses the id.
+    Lease {
+        id: String,
+        #[arg(key)]
+        ttl: Option<u64>,
+        #[arg(key)]
+        by: Option<String>,
+    },
+    Revoke {
+        id: String,
+        #[arg(key)]
+        by: Option<String>,
+    },
+    /// status ID [after=CURSOR] [limit=N]: shows a lease.
+    Status {
+        id: String,
+        #[arg(key)]
+        after: Option<String>,
+        #[arg(key)]
+        limit: Option<usize>,
+    },
+    Leases {
+        #[arg(key)]
+        after: Option<String>,
+        #[arg(key)]
+        limit: Option<usize>,
+    },
+    /// Shows what the table has for a keep-alive.
+    Renew {
+        id: String,
+        #[arg(key)]
+        by: Option<String>,
+    },
+    /// The steps that a leader adds.
+    Expire(Vec<String>),
+    /// Shows the changes since the last `events`.
+    Events,
+    /// Sets the node that takes the following commands.
+    At(NodeId),
+}
+
+#[derive(Default)]
+pub struct Script {
+    table: Table,
+    node: NodeId,
+    events: Events,
+}
+
+impl Runner for Script {
+    type Command = Line;
+
+    fn run(&mut self, line: &Line, _: &Context) -> Result<String, Box<dyn Error>> {
+        let result = self.execute(ScriptCommand::try_from(line)?)?;
+        Ok(format!("{line} ⇒ {result}"))
+    }
+}
+
+impl Script {
+    fn execute(&mut self, command: ScriptCommand) -> Result<String, Box<dyn Error>> {
+        let meta = |text: Option<String>| text.map_or(Ok(Meta::empty()), |text| text.parse());
+        let cp = |token: Option<u64>| token.map(Token::Cp);
+        let page = |prefix: Option<String>, after, limit: Option<usize>| Page {
+            prefix: prefix.unwrap_or_default(),
+            after,
+            limit: limit.unwrap_or(PAGE_LIMIT_DEFAULT),
+        };
+        Ok(match command {
+            ScriptCommand::Register { name, owner, meta: text, lease, token, unchanged, takeover, present, absent } => {
+                let condition = match (token, unchanged, takeover, present, absent) {
+                    (Some(token), ..) => Condition::Token(Token::Cp(token)),
+                    (_, Some(revision), ..) => Condition::Unchanged(Revision::Cp(revision)),
+                    (_, _, true, ..) => Condition::Takeover,
+                    (_, _, _, true, _) => Condition::Present,
+                    (_, _, _, _, true) => Condition::Absent,
+                    (None, None, false, false, false) => Condition::Free,
+                };
+                let lease = lease.map(|id| id.parse()).transpose()?;
+                let (name, owner) = (name.parse()?, owner.parse()?);
+                self.apply(Action::Register { name, owner, meta: meta(text)?, lease, condition })
+            }
+            ScriptCommand::Unregister { name, token } => {
+                self.apply(Action::Unregister { name: name.parse()?, token: cp(token) })
+            }
+            ScriptCommand::Join { group, member, meta: text, lease } => {
+                let lease = lease.map(|id| id.parse()).transpose()?;
+                self.apply(Action::Join { group: group.parse()?, member: member.parse()?, meta: meta(text)?, lease })
+            }
+            ScriptCommand::Leave { group, member, token } => {
+                self.apply(Action::Leave { group: group.parse()?, member: member.parse()?, token: cp(token) })
+            }
+            ScriptCommand::Whereis { name, token } => {
+                self.query(Query::Whereis { name: name.parse()?, token: cp(token) })
+            }
+            ScriptCommand::Names { prefix, after, limit } => {
+                self.query(Query::Names { page: page(prefix, after, limit) })
+            }
+            ScriptCommand::Members { group, after, limit, node } => {
+                self.query(Query::Members { group: group.parse()?, page: page(None, after, limit), node })
+            }
+            ScriptCommand::Groups { prefix, limit } => self.query(Query::Groups { page: page(prefix, None, limit) }),
+            ScriptCommand::Lease { id, ttl, by } => {
+                let lease = (id != "any").then(|| id.parse()).transpose()?;
+                let credential = by.map(|by| by.parse()).transpose()?;
+                self.apply(Action::CreateLease { lease, ttl_ms: ttl.unwrap_or(1_000), credential })
+            }
+            ScriptCommand::Revoke { id, by } => {
+                self.apply(Action::RevokeLease { lease: id.parse()?, by: by.map(|by| by.parse()).transpose()? })
+            }
+            ScriptCommand::Status { id, after, limit } => {
+                self.query(Query::Lease { lease: id.parse()?, page: page(None, after, limit) })
+            }
+            ScriptCommand::Leases { after, limit } => {
+                self.query(Query::Leases { page: page(None, after, limit), of: None })
+            }
+            ScriptCommand::Renew { id, by } => {
+                let by = by.map(|by| by.parse()).transpose()?;
+                match self.table.renewable(&id.parse()?, by.as_ref()) {
+                    Ok(facts) => {
+                        let issued = (1..=self.table.revision()).map(Token::Cp).collect::<Vec<_>>();
+                        let reply = self.table.keep_alive_reply(&facts, &issued);
+                        let held = issued.iter().filter(|token| !reply.ended.contains(token));
+                        assert_eq!(reply.digest, TokenDigest::from_iter(held.clone()));
+                        let held = held.map(|token| format!(", holds token {token}")).collect::<String>();
+                        format!("lease {} may be renewed, {} ms left{held}", facts.number, facts.ttl_ms)
+                    }
+                    Err(refusal) => refusal_text(&refusal),
+                }
+            }
+            ScriptCommand::Expire(ids) => {
+                let leases = self.numbers(&ids)?;
+                self.step(Step::Expire { leases })
+            }
+            ScriptCommand::Events => {
+                let events = std::mem::take(&mut self.events.change_sets);
+                events.iter().map(event_text).collect::<Vec<_>>().join(" | ")
+            }
+            ScriptCommand::At(node) => {
+                self.node = node;
+                "from now on".to_owned()
+            }
+        })
+    }
+
+    fn apply(&mut self, action: Action) -> String {
+        let before = self.table.revision();
+        let outcome = self.table.apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
+        let after = self.table.revision();
+        let step = if before == after { String::new() } else { format!(" [{after}]") };
+        outcome_text(&outcome) + &step
+    }
+
+    fn step(&mut self, step: Step) -> String {
+        assert_eq!(self.table.apply_step(&step, &mut self.events), []);
+        format!("done [{}]", self.table.revision())
+    }
+
+    /// Returns the numbers of leases, given by the id of a live lease or by number.
+    fn numbers(&self, ids: &[String]) -> Result<Vec<u64>, Box<dyn Error>> {
+        let number = |id: &String| match self.table.renewable(&id.parse::<LeaseId>()?, None) {
+            Ok(facts) => Ok(facts.number),
+            Err(_) => Ok(id.parse::<u64>()?),
+        };
+        ids.iter().map(number).collect()
+    }
+
+    fn query(&self, query: Query) -> String {
+        match self.table.query(&query) {
+            Answer::Entry(entry) => entry_text(&entry),
+            Answer::Entries { entries, next } => {
+                let entries = entries.iter().map(item_text).collect::<Vec<_>>().join("; ");
+                list_text(entries, next)
+            }
+            Answer::Groups { groups, next } => {
+                let groups = groups.iter().map(|g| format!("{} has {}", g.group, g.count)).collect::<Vec<_>>();
+                list_text(groups.join("; "), next)
+            }
+            Answer::Lease(status) => {
+                let entries = status.entries.iter().map(key_text).collect::<Vec<_>>().join("; ");
+                let by = status.info.credential.map_or(String::new(), |by| format!(" of {by}"));
+                let (id, left, ttl) = (status.info.lease, status.expires_in_ms, status.info.ttl_ms);
+                format!("{id}{by}, {left} of {ttl} ms left: {}", list_text(entries, status.next))
+            }
+            Answer::Leases { leases, next } => {
+                list_text(leases.iter().map(|info| info.lease.to_string()).collect::<Vec<_>>().join("; "), next)
+            }
+            Answer::Refused(refusal) => refusal_text(&refusal),
+        }
+    }
+}
+
+fn list_text(items: String, next: Option<String>) -> String {
+    let items = if items.is_empty() { "nothing".to_owned() } else { items };
+    match next {
+        Some(next) => format!("{items}; more after {next}"),
+        None => items,
+    }
+}
+
+fn item_text(entry: &Entry) -> String {
+    match &entry.holder {
+        Holder::Owner(name, _) => format!("{name}: {}", entry_text(entry)),
+        Holder::Member(..) => entry_text(entry),
+    }
+}
+
+fn entry_text(entry: &Entry) -> String {
+    let mut text = format!("{} (token {}", entry.holder_text(), entry.token);
+    if entry.token.to_string() != entry.revision.to_string() {
+        write!(text, ", changed at {}", entry.revision).unwrap();
+    }
+    if entry.node != 0 {
+        write!(text, ", node {}", entry.node).unwrap();
+    }
+    if entry.meta != Meta::empty() {
+        write!(text, ", {}", entry.meta.as_str()).unwrap();
+    }
+    text + ")"
+}
+
+fn key_text(entry: &Entry) -> String {
+    match &entry.holder {
+        Holder::Owner(name, owner) => format!("{name} of {owner}"),
+        Holder::Member(group, member) => format!("{member} in {group}"),
+    }
+}
+
+fn event_text(event: &ChangeSet) -> String {
+    let changes = event.changes.iter().map(change_text).collect::<Vec<_>>().join(", ");
+    let changes = if changes.is_empty() { "no entry".to_owned() } else { changes };
+    format!("{}: {changes}", event.revision)
+}
+
+fn change_text(change: &Change) -> String {
+    let from = |previous: &Option<Box<Entry>>| {
+        previous.as_ref().map_or(String::new(), |entry| format!(" after {}", entry.holder_text()))
+    };
+    match change {
+        Change::Registered { entry, previous, .. } => format!("registered {}{}", key_text(entry), from(previous)),
+        Change::Updated { entry, .. } => format!("updated {}", key_text(entry)),
+        Change::Ended { entry, reason, .. } => format!("ended {} ({reason:?})", key_text(entry)),
+        Change::Joined { entry } => format!("joined {}", key_text(entry)),
+        Change::Left { entry, reason } => format!("left {} ({reason:?})", key_text(entry)),
+        Change::LeaseExpired { lease } => format!("expired {lease}"),
+        Change::Conflict { .. } => {
+            panic!("of the other mode: {change:?}")
+        }
+    }
+}
+
+fn outcome_text(outcome: &Outcome) -> String {
+    match outcome {
+        Outcome::Granted { entry, .. } => format!("granted to {}", entry_text(entry)),
+        Outcome::Held { entry } => format!("held by {}", entry_text(entry)),
+        Outcome::Ended(EndTime::Now) => "ended now".to_owned(),
+        Outcome::Ended(EndTime::Before) => "ended before".to_owned(),
+        Outcome::LeaseCreated { lease, ttl_ms } => format!("lease {lease} created, {ttl_ms} ms"),
+        Outcome::LeaseHeld { lease, ttl_ms } => format!("lease {lease} lives, {ttl_ms} ms"),
+        Outcome::Refused(refusal) => refusal_text(refusal),
+    }
+}
+
+fn refusal_text(refusal: &Refusal) -> String {
+    let now = |current: &Option<Entry>| match current {
+        Some(entry) => format!("now it is {}", entry_text(entry)),
+        None => "nobody has it now".to_owned(),
+    };
+    match refusal {
+        Refusal::NameTaken { current } => format!("refused: taken by {}", entry_text(current)),
+        Refusal::NotFound => "refused: not found".to_owned(),
+        Refusal::TokenStale { current } => format!("refused: stale token, {}", now(current)),
+        Refusal::RevisionStale { current } => format!("refused: stale revision, {}", now(current)),
+        Refusal::NameExists { current } => format!("refused: there is {}", entry_text(current)),
+        Refusal::LeaseUnknown => "refused: no such lease".to_owned(),
+        Refusal::LeaseExpired => "refused: the lease has ended".to_owned(),
+        Refusal::LeaseTaken => "refused: another lease has that id".to_owned(),
+        Refusal::LeaseForeign => "refused: another's lease".to_owned(),
+    }
+}

@@ -1,0 +1,474 @@
+//! The bytes of everything that `cp` sends and stores. Each case is encoded and compared with
+//! `tests/golden/cp/`, and its golden bytes are decoded.
+//!
+//! The fields of a case have different values, so that two fields cannot change places unnoticed.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
+};
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+use quorate_api::{
+    Action, ApToken, Command, Condition, ConflictRecord, Contender, EndReason, EndTime, Entry, FailureReason,
+    HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Refusal, Revision, Role, Token, UnixMillis,
+};
+use test_support::golden::Golden;
+use test_support::{temporary, text, variants};
+
+use super::storage::{all, close, open, open_with};
+use crate::cluster::{ChangeRefusal, MembershipOutcome};
+use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
+use crate::raft::backup::{self, BackupDraft};
+use crate::raft::disk_budget::DiskRoom;
+use crate::raft::forward::{self, ForwardReply, ForwardRequest};
+use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
+use crate::raft::log::gap_check::{GapCheck, LogEnd};
+use crate::raft::log::journal::Journal;
+use crate::raft::log::layout::{DATA_FORMAT, JOURNAL};
+use crate::raft::message::{self, LeaderReport, RaftRequest, RaftResponse, SmallRequest};
+use crate::raft::snapshot::SnapshotStore;
+use crate::raft::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
+use crate::raft::step::Step;
+use crate::raft::table::{Events, Table};
+use crate::raft::types::{
+    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta, StoredMembership, Vote,
+};
+use crate::registry::{CommandFailure, KeepAlive};
+use crate::tests::clusters::test_world;
+use crate::world::system_disk::SystemDisk;
+
+fn id(term: u64, index: u64) -> LogId {
+    LogId::new_term_index(term, index)
+}
+
+fn command(action: Action) -> Command {
+    Command { action, node: 3, at: UnixMillis(1_700_000_000_000) }
+}
+
+fn register(name: &str, owner: &str, lease: Option<&str>) -> Action {
+    Action::register(text(name), text(owner), text(r#"{"port":80}"#), lease.map(text))
+}
+
+fn join(member: &str, lease: Option<&str>) -> Action {
+    Action::Join { group: text("workers"), member: text(member), meta: Meta::empty(), lease: lease.map(text) }
+}
+
+fn create_lease(lease: &str) -> Action {
+    Action::CreateLease { lease: Some(text(lease)), ttl_ms: 600_000, credential: Some(text("team")) }
+}
+
+fn proposal() -> Proposal {
+    Proposal::encode(&Step::Command(command(register("billing", "a", None)))).unwrap()
+}
+
+/// Returns a membership during a change, with a learner.
+fn membership() -> RaftMembership {
+    let member = |node: u64| {
+        (
+            node,
+            ClusterMember {
+                name: format!("n{node}"),
+                addr: format!("h:{node}"),
+                disk: node + 500,
+                stays_learner: node == 3,
+                version: 1,
+            },
+        )
+    };
+    RaftMembership::new(vec![[1].into(), [1, 2].into()], BTreeMap::from([1, 2, 3].map(member))).unwrap()
+}
+
+/// Returns an entry of each kind, from index 0 on.
+fn log_entries() -> Vec<LogEntry> {
+    type Payload = EntryPayload<Proposal, u64, ClusterMember>;
+    let payloads = variants!(Payload {
+        Membership => Payload::Membership(membership()),
+        Blank => Payload::Blank,
+        Normal => Payload::Normal(proposal()),
+    });
+    (0..).zip(payloads).map(|(index, (_, payload))| LogEntry::new(id(7, index), payload)).collect()
+}
+
+fn snapshot_meta() -> SnapshotMeta {
+    SnapshotMeta {
+        last_log_id: Some(id(7, 300)),
+        last_membership: StoredMembership::new(Some(id(6, 200)), membership()),
+    }
+}
+
+/// Returns a table with something in each of its parts.
+fn table() -> Table {
+    let commands = [
+        create_lease("w1"),
+        register("billing", "a", Some("w1")),
+        register("plain", "b", None),
+        join("m", Some("w1")),
+        join("n", None),
+        // A handover, whose grant names the one before.
+        register("taken", "c", Some("w1")),
+        register("taken", "d", None).with_condition(Condition::Token(Token::Cp(6))),
+        create_lease("w2"),
+        register("unreleased", "e", Some("w2")),
+    ];
+    let mut table = Table::default();
+    for step in [Step::Batch(commands.map(command).to_vec()), Step::Revoke { lease: text("w2"), by: None }] {
+        table.apply_step(&step, &mut Events::default());
+    }
+    assert!(table.revision() == 10 && !table.ending().is_empty());
+    table
+}
+
+fn snapshot_content() -> SnapshotContent {
+    SnapshotContent { table: table(), removed: [8, 9].into() }
+}
+
+fn encode_snapshot(content: &SnapshotContent) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    snapshot_format::encode(content, &mut |piece| std::io::Write::write_all(&mut bytes, &piece)).unwrap();
+    bytes
+}
+
+#[test]
+fn steps_have_their_golden_bytes() {
+    let mut golden = Golden::new("cp/step", "STEP_VERSION", STEP_VERSION);
+    let (one, other) = (|| command(join("m", None)), || command(register("billing", "a", None)));
+    let steps = variants!(Step {
+        Command => Step::Command(one()),
+        Batch => Step::Batch(vec![one(), other()]),
+        CommandBy => Step::CommandBy { by: text("team"), command: one() },
+        BatchBy => Step::BatchBy { by: text("team"), commands: vec![one(), other()] },
+        Revoke => Step::Revoke { lease: text("w1"), by: Some(text("team")) },
+        Expire => Step::Expire { leases: vec![5, 300] },
+        Release => Step::Release { lease: 5, entries_max: 10_000 },
+        CommandOfNextVersion => Step::CommandOfNextVersion(NextVersion, one()),
+    });
+    let versions = steps.iter().map(|(_, step)| Proposal::encode(step).unwrap().version()).collect::<Vec<_>>();
+    assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, PROTOCOL_VERSION + 1]);
+    let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
+    golden.values(steps, |step| Proposal::encode(step).unwrap().bytes().to_vec(), decode);
+
+    let actions = variants!(Action {
+        Register => register("billing", "a", Some("w1")),
+        Unregister => Action::Unregister { name: text("billing"), token: Some(Token::Cp(6)) },
+        Join => join("m", Some("w1")),
+        Leave => Action::Leave { group: text("workers"), member: text("m"), token: Some(Token::Cp(6)) },
+        CreateLease => create_lease("w1"),
+        RevokeLease => Action::RevokeLease { lease: text("w1"), by: Some(text("team")) },
+    });
+    golden.parts(actions);
+    let conditions = variants!(Condition {
+        Free => Condition::Free,
+        Takeover => Condition::Takeover,
+        Token => Condition::Token(Token::Cp(6)),
+        Unchanged => Condition::Unchanged(Revision::Cp(7)),
+        Present => Condition::Present,
+        Absent => Condition::Absent,
+    });
+    golden.parts(conditions);
+    let of_ap = ApToken { hlc: 1, node: 2, run: 3, number: 4 };
+    golden.parts(variants!(Token { Cp => Token::Cp(6), Ap => Token::Ap(of_ap) }));
+    golden.parts(variants!(Revision { Cp => Revision::Cp(7), Ap => Revision::Ap("r".into()) }));
+    golden.check();
+}
+
+#[test]
+fn messages_have_their_golden_bytes() {
+    let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+    add_raft_requests(&mut golden);
+    add_raft_responses(&mut golden);
+    add_forwarded_calls(&mut golden);
+    add_outcomes(&mut golden);
+    add_failures(&mut golden);
+    add_membership_results(&mut golden);
+    golden.check();
+}
+
+fn add_raft_requests(golden: &mut Golden) {
+    let vote = Vote::new_committed(7, 2);
+    let candidacy =
+        |leadership_transfer| VoteRequest { vote: Vote::new(8, 3), last_log_id: Some(id(7, 300)), leadership_transfer };
+    let append = |prev_log_id, entries| {
+        RaftRequest::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: Some(id(6, 1)) })
+    };
+    let mut requests = variants!(RaftRequest {
+        Append => append(None, log_entries()),
+        Heartbeat => RaftRequest::Heartbeat(
+            AppendEntriesRequest { vote, prev_log_id: Some(id(7, 300)), entries: Vec::new(), leader_commit: Some(id(6, 1)) },
+            LeaderReport { has_majority: true, stalls_ms: [(3, 900)].into() },
+        ),
+        Other => RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(Vote::new(1, 3), None))),
+        Piece => RaftRequest::Piece(encode_snapshot(&SnapshotContent::default()).into()),
+    });
+    requests.push(("a later entry", append(Some(id(5, 1)), log_entries().split_off(2))));
+    requests.push(("a commit index alone", append(Some(id(7, 300)), Vec::new())));
+    let small = variants!(SmallRequest {
+        Vote => SmallRequest::Vote(candidacy(true)),
+        PreVote => SmallRequest::PreVote(candidacy(false)),
+        Transfer => SmallRequest::Transfer(TransferLeaderRequest::new(vote, 3, Some(id(7, 300)))),
+        Snapshot => SmallRequest::Snapshot { vote, meta: snapshot_meta(), pieces: 9 },
+    });
+    requests.extend(small.into_iter().map(|(label, request)| (label, RaftRequest::Other(request))));
+    let encode = |request: &RaftRequest| match request {
+        RaftRequest::Append(append) => message::encode_append(append),
+        RaftRequest::Heartbeat(append, report) => message::encode_heartbeat(append, report.clone()),
+        RaftRequest::Other(small) => message::encode_small(small),
+        RaftRequest::Piece(piece) => message::encode_piece(piece),
+    };
+    golden.values(requests, encode, |bytes| message::decode_request(Bytes::copy_from_slice(bytes)).ok());
+}
+
+fn add_raft_responses(golden: &mut Golden) {
+    let (vote, later) = (Vote::new_committed(7, 2), Vote::new(8, 3));
+    let mut responses = variants!(RaftResponse {
+        Append => RaftResponse::Append(AppendEntriesResponse::Success),
+        Vote => RaftResponse::Vote(VoteResponse::new(later, Some(id(7, 300)), true)),
+        Transfer => RaftResponse::Transfer(Ok(())),
+        Snapshot => RaftResponse::Snapshot(SnapshotResponse::new(vote)),
+        Refused => RaftResponse::Refused("why".to_owned()),
+        Alive => RaftResponse::Alive { stall_ms: 900 },
+        WithRoom => RaftResponse::WithRoom(DiskRoom::Table(300), Box::new(RaftResponse::Alive { stall_ms: 900 })),
+    });
+    golden.parts(variants!(DiskRoom {
+        Full => DiskRoom::Full,
+        Deletes => DiskRoom::Deletes,
+        Table => DiskRoom::Table(300),
+    }));
+    let behind = TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
+    let changed = TransferLeaderError::VoteChanged { expected: vote, actual: later };
+    responses.extend([
+        ("entries that do not follow", RaftResponse::Append(AppendEntriesResponse::Conflict)),
+        ("entries of a former leader", RaftResponse::Append(AppendEntriesResponse::HigherVote(later))),
+        ("a transfer by a former leader", RaftResponse::Transfer(Err(changed))),
+        ("a transfer to a node that is behind", RaftResponse::Transfer(Err(behind))),
+    ]);
+    golden.values(responses, message::encode_response, |bytes| message::decode_response(bytes).ok());
+}
+
+fn add_forwarded_calls(golden: &mut Golden) {
+    let keep = KeepAlive {
+        leases: vec![text("w1")],
+        tokens: vec![Token::Cp(4)],
+        seen: vec![text("5-6")],
+        by: Some(text("team")),
+    };
+    let requests = variants!(ForwardRequest {
+        Command => ForwardRequest::Command { proposal: proposal() },
+        ReadIndex => ForwardRequest::ReadIndex,
+        TransferLead => ForwardRequest::TransferLead { to: Some(3) },
+        KeepAlive => ForwardRequest::KeepAlive(keep),
+        Lease => ForwardRequest::Lease(text("w1")),
+    });
+    let requests = requests.into_iter().map(|(label, request)| (label, (2_000, vec![request])));
+    let encode = |(budget_ms, requests): &(u64, Vec<ForwardRequest>)| {
+        forward::encode_requests(*budget_ms, &requests.iter().collect::<Vec<_>>()).to_vec()
+    };
+    golden.values(requests, encode, forward::decode_requests);
+
+    let contender = |owner, token, node| Contender { owner: text(owner), token: Token::Cp(token), node };
+    let lost = ConflictRecord {
+        id: text("5-6"),
+        name: text("taken"),
+        loser: contender("c", 6, 1),
+        winner: contender("d", 7, 2),
+        at: UnixMillis(9),
+        acknowledged: true,
+    };
+    let renewed = KeepAliveReply {
+        expires_in_ms: 5_000,
+        digest: [2].into_iter().collect(),
+        ended: vec![Token::Cp(4)],
+        unconfirmed: vec![Token::Cp(3)],
+        lost: vec![lost],
+    };
+    let applied = table().apply_step(&Step::Command(command(create_lease("w3"))), &mut Events::default());
+    let mut replies = variants!(ForwardReply {
+        Applied => ForwardReply::Applied(applied),
+        Index => ForwardReply::Index(300),
+        LeadDecided => ForwardReply::LeadDecided(Ok(MembershipOutcome::Leads { node: 3 })),
+        KeptAlive => ForwardReply::KeptAlive { leases: vec![Ok(renewed), Err(Refusal::LeaseExpired)], revision: 8 },
+        Lease => ForwardReply::Lease { index: 300, left_ms: Some(4_000) },
+    });
+    replies.push(("a refused transfer", ForwardReply::LeadDecided(Err(ChangeRefusal::UnderWay))));
+    let failures = variants!(CommandFailure {
+        NotApplied => CommandFailure::NotApplied(FailureReason::NoQuorum),
+        Unknown => CommandFailure::Unknown(FailureReason::Timeout),
+    });
+    let replies = replies.into_iter().map(|(label, reply)| (label, vec![Ok(reply)]));
+    let results = replies.chain(failures.into_iter().map(|(label, failure)| (label, vec![Err(failure)])));
+    golden.values(results, |results| forward::encode_results(results).to_vec(), forward::decode_results);
+}
+
+fn add_outcomes(golden: &mut Golden) {
+    let entry = || Entry {
+        holder: Holder::Owner(text("billing"), text("a")),
+        meta: text(r#"{"port":80}"#),
+        lease: Some(text("w1")),
+        token: Token::Cp(6),
+        revision: Revision::Cp(7),
+        node: 3,
+        since: UnixMillis(9),
+        hidden: false,
+    };
+    let hides = Some(HiddenOwner { owner: text("b"), token: Token::Cp(5) });
+    let outcomes = variants!(Outcome {
+        Granted => Outcome::Granted { entry: entry(), hides },
+        Held => Outcome::Held { entry: entry() },
+        Ended => Outcome::Ended(EndTime::Before),
+        LeaseCreated => Outcome::LeaseCreated { lease: text("w1"), ttl_ms: 5_000 },
+        LeaseHeld => Outcome::LeaseHeld { lease: text("w1"), ttl_ms: 5_000 },
+        Refused => Outcome::Refused(Refusal::NotFound),
+    });
+    golden.parts(outcomes);
+    let refusals = variants!(Refusal {
+        NameTaken => Refusal::NameTaken { current: entry() },
+        NotFound => Refusal::NotFound,
+        TokenStale => Refusal::TokenStale { current: Some(entry()) },
+        RevisionStale => Refusal::RevisionStale { current: Some(entry()) },
+        NameExists => Refusal::NameExists { current: entry() },
+        LeaseUnknown => Refusal::LeaseUnknown,
+        LeaseExpired => Refusal::LeaseExpired,
+        LeaseTaken => Refusal::LeaseTaken,
+        LeaseForeign => Refusal::LeaseForeign,
+    });
+    golden.parts(refusals);
+    let member = Holder::Member(text("workers"), text("m"));
+    golden.parts(variants!(Holder { Owner => entry().holder, Member => member }));
+    golden.parts(variants!(EndTime { Now => EndTime::Now, Before => EndTime::Before }));
+}
+
+fn add_failures(golden: &mut Golden) {
+    let reasons = variants!(FailureReason {
+        NoLeader => FailureReason::NoLeader,
+        NoQuorum => FailureReason::NoQuorum,
+        Starting => FailureReason::Starting,
+        Behind => FailureReason::Behind { applied: Revision::Cp(7) },
+        Overloaded => FailureReason::Overloaded,
+        Full => FailureReason::Full,
+        Timeout => FailureReason::Timeout,
+        NotLeader => FailureReason::NotLeader { leader: Some(3) },
+        Internal => FailureReason::Internal("why".to_owned()),
+    });
+    golden.parts(reasons);
+}
+
+fn add_membership_results(golden: &mut Golden) {
+    let (node, peer) = (3, || "h:3".to_owned());
+    let outcomes = variants!(MembershipOutcome {
+        Member => MembershipOutcome::Member { node, peer: peer(), role: Role::Learner, now: true },
+        Removed => MembershipOutcome::Removed { node, now: true },
+        Leads => MembershipOutcome::Leads { node },
+        Version => MembershipOutcome::Version { version: 2, now: true },
+    });
+    golden.parts(outcomes);
+    let refusals = variants!(ChangeRefusal {
+        Unknown => ChangeRefusal::Unknown { node },
+        Removed => ChangeRefusal::Removed { node },
+        Unfit => ChangeRefusal::Unfit { why: "why".to_owned() },
+        Behind => ChangeRefusal::Behind { node, entries: 2_000 },
+        QuorumAtRisk => ChangeRefusal::QuorumAtRisk { voters: 4, in_reach: 2 },
+        CannotLead => ChangeRefusal::CannotLead { node: Some(node) },
+        UnderWay => ChangeRefusal::UnderWay,
+    });
+    golden.parts(refusals);
+    golden.parts(variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }));
+}
+
+#[test]
+fn snapshots_and_backups_have_their_golden_bytes() {
+    let mut golden = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", SNAPSHOT_VERSION);
+    let contents = [("an empty table", SnapshotContent::default()), ("a table", snapshot_content())];
+    golden.values(contents, encode_snapshot, |bytes| snapshot_format::decode(std::iter::once(Ok(bytes))).ok());
+    let reasons = variants!(EndReason {
+        Given => EndReason::Given,
+        LeaseExpired => EndReason::LeaseExpired,
+        LeaseRevoked => EndReason::LeaseRevoked,
+        Conflict => EndReason::Conflict { winner: Token::Cp(6) },
+    });
+    golden.parts(reasons);
+    golden.check();
+
+    let mut written = Vec::new();
+    let draft = BackupDraft::new("0.1.0", "blue", table(), 7, UnixMillis(9)).unwrap();
+    draft.write(&mut |piece| std::io::Write::write_all(&mut written, &piece)).unwrap();
+    let (head, read) = backup::read(&golden.check_file("backup", &written)).unwrap();
+    assert_eq!((&*head.release, &*head.cluster, head.term, head.taken_at), ("0.1.0", "blue", 7, UnixMillis(9)));
+    assert_eq!((head.revision, read), (10, table()));
+}
+
+/// Writes a data directory, copies its golden bytes to a second one, and opens that.
+#[tokio::test]
+async fn a_data_directory_has_its_golden_bytes() {
+    let mut golden = Golden::new("cp/data", "DATA_FORMAT", DATA_FORMAT);
+    let (written, copy) = (temporary(), temporary());
+    let (written, copy) = (written.path(), copy.path());
+    let (owner, vote) = (DataOwner { cluster: "blue".to_owned(), node: 2 }, Vote::new_committed(8, 2));
+    let mut entries = log_entries();
+    // Longer than a value in sled, and so in two pieces.
+    entries.push(LogEntry::new(id(7, 3), EntryPayload::Normal(Proposal::from_bytes(vec![7; 70_000].into()))));
+    let in_journal = LogEntry::new(id(8, 4), EntryPayload::Normal(proposal()));
+
+    owner.claim(&SystemDisk, written).unwrap();
+    let (mut log, closed) = open(&written.join("raft")).unwrap();
+    log.save_vote(&vote).await.unwrap();
+    log.blocking_append(entries.clone()).await.unwrap();
+    log.save_committed(Some(id(7, 2))).await.unwrap();
+    log.purge(id(7, 0)).await.unwrap();
+    close((log, closed));
+    replace_journal(&written.join("raft"), &in_journal);
+    let snapshots = SnapshotStore::open(&test_world(), &written.join("snap"), false, Box::new(Fdatasync)).unwrap();
+    snapshots.build(&snapshot_meta(), &snapshot_content()).unwrap();
+    drop(snapshots);
+
+    for database in ["raft", "snap"] {
+        let [from, mut to] = [written, copy]
+            .map(|data| SledDatabase::open(&SystemDisk, &data.join(database), Box::new(Fdatasync)).unwrap());
+        for (key, value) in from.scan(&[]).map(Result::unwrap) {
+            to.insert(&key, golden.bytes(&format!("{database} {}", key_text(&key)), &value)).unwrap();
+        }
+        to.commit().unwrap();
+    }
+    for file in ["cp.owner", "raft/log-end", "raft/journal"] {
+        fs::write(copy.join(file), golden.bytes(file, &fs::read(written.join(file)).unwrap())).unwrap();
+    }
+    golden.check();
+
+    assert!(owner.check(&SystemDisk, copy).unwrap());
+    // A start takes a note that it cannot read for none, so the note is read here.
+    let (_, note) = GapCheck::open(&SystemDisk, &copy.join("raft/log-end")).unwrap();
+    assert_eq!(note, Some(LogEnd { last: Some(id(7, 3)), vote: Some(vote) }));
+    let (mut log, closed) = open_with(&copy.join("raft"), true, Fdatasync).unwrap();
+    assert_eq!(all(&mut log).await, [&entries[1..], &[in_journal]].concat());
+    assert_eq!((log.read_vote().await.unwrap(), log.read_committed().await.unwrap()), (Some(vote), Some(id(7, 2))));
+    assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(id(7, 0)));
+    close((log, closed));
+    let snapshots = SnapshotStore::open(&test_world(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
+    let found = snapshots.current().unwrap();
+    assert_eq!(snapshots.install(&found.meta, &found.snapshot).unwrap(), snapshot_content());
+    assert_eq!(found.meta, snapshot_meta());
+}
+
+/// Gives a closed log a journal with this entry. A real generation is random; a new file's is 0.
+fn replace_journal(log: &Path, entry: &LogEntry) {
+    fs::remove_file(log.join("journal")).unwrap();
+    // Short: more zeros after the record would look like more records of this generation.
+    let mut journal = Journal::open(&SystemDisk, &log.join("journal"), 128).unwrap();
+    journal.push(entry);
+    journal.write().unwrap();
+    let mut disk = SledDatabase::open(&SystemDisk, log, Box::new(Fdatasync)).unwrap();
+    let generation = disk.get(JOURNAL).unwrap().unwrap();
+    disk.insert(JOURNAL, vec![0; generation.len()]).and_then(|()| disk.commit()).unwrap();
+}
+
+/// Returns a key of sled as a label: its letters, and then its numbers in hexadecimal.
+fn key_text(key: &[u8]) -> String {
+    let (letters, numbers) = key.split_at(key.iter().take_while(|byte| byte.is_ascii_graphic()).count());
+    String::from_utf8_lossy(letters).into_owned() + &HEXLOWER.encode(numbers)
+}

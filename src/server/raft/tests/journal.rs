@@ -1,0 +1,307 @@
+//! Crash recovery of the log while its entries move from the journal to sled.
+
+use std::any::Any;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+use tempfile::TempDir;
+
+use super::storage::{all, as_killed, close, directory, entries, entry, open, open_with, refusal};
+use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
+use crate::raft::log::journal;
+use crate::raft::log::layout::{DATA_FORMAT, JOURNAL, META};
+use crate::raft::log::store::LogStore;
+use crate::raft::types::{LogEntry, LogId, Proposal, Vote};
+use crate::world::disk::DiskFile;
+use crate::world::system_disk::SystemDisk;
+
+/// The content of a log.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Content {
+    vote: Option<Vote>,
+    entries: Vec<LogId>,
+}
+
+/// A log directory as a crash would leave it, during the step from one content to the next.
+struct Crashed {
+    what: String,
+    directory: TempDir,
+    before: Content,
+    after: Content,
+}
+
+/// The step under way, and what a crash at each of its syncs would leave.
+#[derive(Default)]
+struct Crashes {
+    before: Content,
+    after: Content,
+    found: Vec<Crashed>,
+}
+
+/// Records what a kill and a power cut would leave at each sync.
+struct Crashing {
+    path: PathBuf,
+    /// Both files as of their last sync.
+    durable: [Vec<u8>; 2],
+    crashes: Arc<Mutex<Crashes>>,
+}
+
+const FILES: [&str; 2] = ["db", "journal"];
+
+impl Crashing {
+    fn keep(&self, what: &str, files: [&[u8]; 2]) {
+        let directory = directory();
+        for name in ["conf", "log-end"] {
+            fs::copy(self.path.join(name), directory.path().join(name)).unwrap();
+        }
+        for (name, content) in FILES.into_iter().zip(files) {
+            fs::write(directory.path().join(name), content).unwrap();
+        }
+        let mut crashes = self.crashes.lock().unwrap();
+        let (before, after) = (crashes.before.clone(), crashes.after.clone());
+        crashes.found.push(Crashed { what: what.to_owned(), directory, before, after });
+    }
+}
+
+impl Barrier for Crashing {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        let written = FILES.map(|name| fs::read(self.path.join(name)).unwrap_or_default());
+        // Not during the first opening of the log.
+        if self.crashes.lock().unwrap().after != Content::default() {
+            let [db, journal] = &self.durable;
+            self.keep("a kill", [&written[0], &written[1]]);
+            if *db != written[0] {
+                self.keep("a power cut that takes all", [db, journal]);
+                self.keep("a power cut that tears sled's file", [&half_written(db, &written[0]), journal]);
+            }
+            if *journal != written[1] {
+                self.keep("a power cut that tears the journal", [db, &half_written(journal, &written[1])]);
+            }
+        }
+        Fdatasync.sync(file)?;
+        for (at, content) in written.into_iter().enumerate() {
+            if is_at(file, &self.path.join(FILES[at])) {
+                self.durable[at] = content;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether an open file of the real disk is the one at this path.
+fn is_at(file: &dyn DiskFile, path: &Path) -> bool {
+    let open = (file as &dyn Any).downcast_ref::<File>().unwrap().metadata().unwrap();
+    fs::metadata(path).is_ok_and(|named| named.ino() == open.ino())
+}
+
+/// Returns the file with the first half of the changes, and nothing after that.
+fn half_written(old: &[u8], new: &[u8]) -> Vec<u8> {
+    let mut torn = old.to_vec();
+    torn.resize(old.len().max(new.len()), 0);
+    let changed = |at: &usize| torn[*at] != new[*at];
+    let Some(first) = (0..new.len()).find(changed) else { return torn };
+    let last = (0..new.len()).rfind(changed).unwrap_or(first);
+    let half = first + (last - first) / 2;
+    torn[first..half].copy_from_slice(&new[first..half]);
+    torn
+}
+
+fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
+    let proposal = Proposal::from_bytes(vec![index as u8; len].into());
+    LogEntry::new(LogId::new_term_index(term, index), EntryPayload::Normal(proposal))
+}
+
+/// Returns whether a crash between `before` and `after` may leave this log. It must have all
+/// acknowledged entries, and no truncated entries after those that replaced them.
+fn is_between(before: &Content, found: &Content, after: &Content) -> bool {
+    let begins = |whole: &[LogId]| whole.starts_with(&found.entries);
+    let common = before.entries.iter().zip(&after.entries).take_while(|(one, other)| one == other).count();
+    let votes = [before.vote, after.vote];
+    votes.contains(&found.vote) && found.entries.len() >= common && (begins(&before.entries) || begins(&after.entries))
+}
+
+/// Counts the syncs of sled's file.
+struct CountingSled(PathBuf, Arc<AtomicU64>);
+
+impl Barrier for CountingSled {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        let is_sled = is_at(file, &self.0.join("db"));
+        self.1.fetch_add(u64::from(is_sled), Ordering::SeqCst);
+        Fdatasync.sync(file)
+    }
+}
+
+/// The journal needs no disk space: under light load a node with a full disk once went on for 20
+/// seconds.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_of_a_busy_log_reach_sled_within_seconds() {
+    let (data, synced) = (directory(), Arc::<AtomicU64>::default());
+    let mut store = open_with(data.path(), false, CountingSled(data.path().to_owned(), synced.clone())).unwrap();
+    let (before, began) = (synced.load(Ordering::SeqCst), Instant::now());
+    for index in 0.. {
+        store.0.blocking_append([entry(1, index)]).await.unwrap();
+        if synced.load(Ordering::SeqCst) > before {
+            break;
+        }
+        assert!(began.elapsed() < Duration::from_secs(10), "it is all in the journal");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
+    let data = directory();
+    let crashes = Arc::new(Mutex::new(Crashes::default()));
+    let durable = [Vec::new(), Vec::new()];
+    let barrier = Crashing { path: data.path().to_owned(), durable, crashes: crashes.clone() };
+    let mut store = open_with(data.path(), false, barrier).unwrap();
+    let mut now = Content::default();
+    let mut begin = |after: &Content| {
+        let mut crashes = crashes.lock().unwrap();
+        crashes.before = std::mem::replace(&mut now, after.clone());
+        crashes.after = after.clone();
+    };
+    let mut content = Content::default();
+    let too_long = journal::LEN + 1;
+    for step in [
+        Step::Vote(1),
+        Step::Append(entries(1, 0..3)),
+        Step::Append(entries(1, 3..6)),
+        Step::TruncateAfter(4),
+        Step::Append(entries(2, 5..7)),
+        Step::TruncateAfter(5),
+        Step::Vote(3),
+        // Nearly fills the journal, so that the next record begins another generation.
+        Step::Append(vec![long_entry(3, 6, journal::LEN - 2_000)]),
+        Step::Append(entries(3, 7..20)),
+        Step::Append(entries(3, 20..22)),
+        Step::Append(vec![long_entry(3, 22, too_long), entry(3, 23)]),
+        Step::Append(entries(3, 24..26)),
+    ] {
+        step.change(&mut content);
+        begin(&content);
+        step.carry_out(&mut store.0).await;
+    }
+    begin(&content);
+    close(store);
+
+    let crashes = std::mem::take(&mut crashes.lock().unwrap().found);
+    assert!(crashes.len() > 2 * 12, "{} crashes", crashes.len());
+    for Crashed { what, directory, before, after } in crashes {
+        let mut again = open_with(directory.path(), true, Fdatasync).unwrap_or_else(|e| panic!("after {what}: {e}"));
+        let entries = all(&mut again.0).await.iter().map(|entry| entry.log_id).collect();
+        let found = Content { vote: again.0.read_vote().await.unwrap(), entries };
+        assert!(is_between(&before, &found, &after), "after {what}: {found:?}\nfrom {before:?}\nto {after:?}");
+    }
+}
+
+enum Step {
+    Vote(u64),
+    Append(Vec<LogEntry>),
+    TruncateAfter(u64),
+}
+
+impl Step {
+    fn change(&self, content: &mut Content) {
+        match self {
+            Step::Vote(term) => content.vote = Some(Vote::new(*term, 1)),
+            Step::Append(more) => content.entries.extend(more.iter().map(|entry| entry.log_id)),
+            Step::TruncateAfter(last) => content.entries.truncate(*last as usize + 1),
+        }
+    }
+
+    async fn carry_out(self, store: &mut LogStore) {
+        match self {
+            Step::Vote(term) => store.save_vote(&Vote::new(term, 1)).await.unwrap(),
+            Step::Append(more) => store.blocking_append(more).await.unwrap(),
+            Step::TruncateAfter(last) => {
+                let last = all(store).await[last as usize].log_id;
+                store.truncate_after(Some(last)).await.unwrap();
+            }
+        }
+    }
+}
+
+/// Entries after a truncation have the position and length of those that it removed.
+#[tokio::test]
+async fn entries_of_a_truncated_end_do_not_come_back_behind_those_that_replaced_them() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    for index in 0..10 {
+        store.blocking_append([entry(1, index)]).await.unwrap();
+    }
+    store.truncate_after(Some(LogId::new_term_index(1, 4))).await.unwrap();
+    store.blocking_append([entry(2, 5)]).await.unwrap();
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
+    assert_eq!(all(&mut again).await, [entries(1, 0..5), entries(2, 5..6)].concat());
+}
+
+#[tokio::test]
+async fn entries_behind_a_purge_outlive_a_kill_that_follows_at_once() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    store.blocking_append(entries(1, 0..10)).await.unwrap();
+    store.purge(LogId::new_term_index(1, 6)).await.unwrap();
+    store.blocking_append(entries(1, 10..12)).await.unwrap();
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
+    assert!(all(&mut again).await.ends_with(&entries(1, 7..12)));
+
+    store.purge(LogId::new_term_index(2, 99)).await.unwrap();
+    store.blocking_append(entries(2, 100..102)).await.unwrap();
+    store.blocking_append(entries(2, 102..104)).await.unwrap();
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
+    assert_eq!(all(&mut again).await, entries(2, 100..104));
+}
+
+/// The last record of a journal may be torn. So a damaged record could look like one that was never
+/// acknowledged.
+#[tokio::test]
+async fn a_damaged_or_missing_journal_is_refused_with_one_line_and_left_as_it_is() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    for index in 0..3 {
+        store.blocking_append([entry(1, index)]).await.unwrap();
+    }
+    let (_guard, killed) = as_killed(data.path());
+    let journal = killed.join("journal");
+    let whole = fs::read(&journal).unwrap();
+    let len = whole.iter().rposition(|byte| *byte != 0).unwrap();
+    for at in [3, 30, len / 2, len - 100, len] {
+        let mut flipped = whole.clone();
+        flipped[at] ^= 1;
+        fs::write(&journal, &flipped).unwrap();
+        refusal(open_with(&killed, true, Fdatasync));
+        assert!(fs::read(&journal).unwrap() == flipped, "the journal was changed");
+    }
+    fs::remove_file(&journal).unwrap();
+    refusal(open_with(&killed, true, Fdatasync));
+    // The file is left unchanged, so that it can be repaired.
+    fs::write(&journal, whole).unwrap();
+    assert_eq!(all(&mut open_with(&killed, true, Fdatasync).unwrap().0).await, entries(1, 0..3));
+}
+
+/// Without the generation a start cannot tell which entries only the journal has.
+#[tokio::test]
+async fn a_log_of_another_format_or_without_its_journals_generation_is_refused() {
+    let other_format: fn(&SledDatabase) -> io::Result<()> = |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
+    for (change, why) in [(other_format, "another format"), (|disk| disk.remove(JOURNAL), "beginning")] {
+        let data = directory();
+        close(open(data.path()).unwrap());
+        let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
+        change(&disk).and_then(|()| disk.commit()).unwrap();
+        drop(disk);
+        let line = refusal(open_with(data.path(), true, Fdatasync));
+        assert!(line.contains(why), "{line}");
+    }
+}

@@ -1,0 +1,336 @@
+//! Lease expiry under a simulated clock: leader changes, inherited or lost expiries, and
+//! keep-alives at any time (protocol C4 and C5). The table and the timers are real; the log is a
+//! list.
+//!
+//! Each rule of C4 can be disabled, and a test shows the run that then ends a lease early.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use quorate_api::{Action, Command, UnixMillis};
+use tokio::time::Instant;
+
+use crate::raft::lease::timers::{LeaseTimers, TimerState};
+use crate::raft::step::Step;
+use crate::raft::table::{Events, LeaseEvent, Table};
+
+const TTL_MS: u64 = 5_000;
+const TICK_MS: u64 = 100;
+
+/// The rule that is disabled.
+#[derive(Clone, Copy, Debug, Default)]
+struct Flaws {
+    /// Leases run out in half their time.
+    hasty: bool,
+    /// A leader starts its timers, and answers, before it has applied the entries that it
+    /// inherited.
+    before_first_entry: bool,
+    /// A keep-alive does not wait for an expiry that is under way.
+    over_expiry: bool,
+    /// A node that leads again continues with the timers of its last leadership.
+    old_timers: bool,
+}
+
+/// A lease as its client sees it, and as an outside observer does.
+#[derive(Clone, Copy, Debug)]
+struct Client {
+    /// When the client sent the last acknowledged keep-alive.
+    acknowledged_ms: u64,
+    /// When its last keep-alive arrived at a leader.
+    arrived_ms: u64,
+}
+
+struct World {
+    began: Instant,
+    now_ms: u64,
+    /// As of everything committed and applied.
+    table: Table,
+    leadership: u64,
+    led_since_ms: u64,
+    timers: LeaseTimers,
+    old: BTreeMap<u64, LeaseTimers>,
+    /// In the leader's log, but not committed yet.
+    in_flight: Option<Vec<u64>>,
+    clients: BTreeMap<u64, Client>,
+    flaws: Flaws,
+    violations: Vec<String>,
+}
+
+impl World {
+    fn new(flaws: Flaws) -> Self {
+        let began = Instant::now();
+        let table = Table::default();
+        let timers = LeaseTimers::begin(1, table.leases(), began);
+        Self {
+            began,
+            now_ms: 0,
+            table,
+            leadership: 1,
+            led_since_ms: 0,
+            timers,
+            old: BTreeMap::new(),
+            in_flight: None,
+            clients: BTreeMap::new(),
+            flaws,
+            violations: Vec::new(),
+        }
+    }
+
+    fn now(&self) -> Instant {
+        self.began + Duration::from_millis(self.now_ms)
+    }
+
+    fn apply(&mut self, step: &Step) {
+        let mut events = Events::default();
+        self.table.apply_step(step, &mut events);
+        for event in &events.leases {
+            self.timers.apply(event, self.now());
+            match event {
+                LeaseEvent::Began { number, .. } => {
+                    let client = Client { acknowledged_ms: self.now_ms, arrived_ms: self.now_ms };
+                    self.clients.insert(*number, client);
+                }
+                LeaseEvent::Ended { number } => {
+                    let client = self.clients.remove(number).expect("it lived");
+                    if self.now_ms < client.acknowledged_ms + TTL_MS {
+                        self.violations.push(format!("lease {number} ended at {}: {client:?}", self.now_ms));
+                    }
+                }
+            }
+        }
+    }
+
+    fn create(&mut self) {
+        let ttl_ms = if self.flaws.hasty { TTL_MS / 2 } else { TTL_MS };
+        let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
+        self.apply(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }));
+    }
+
+    /// Passes one tick: commits the last proposal, and proposes the expiry of leases that are due.
+    fn tick(&mut self) {
+        self.now_ms += TICK_MS;
+        if let Some(leases) = self.in_flight.take() {
+            self.apply(&Step::Expire { leases });
+        }
+        let now = self.now();
+        let due = self.timers.due(now, |_| 0);
+        if !due.is_empty() {
+            self.in_flight = Some(due);
+        }
+        for (number, client) in &self.clients {
+            let since = client.arrived_ms.max(self.led_since_ms);
+            if self.now_ms > since + TTL_MS + 1_000 {
+                self.violations.push(format!("lease {number} lives at {}: {client:?}", self.now_ms));
+            }
+        }
+    }
+
+    fn pass(&mut self, ms: u64) {
+        (0..ms / TICK_MS).for_each(|_| self.tick());
+    }
+
+    /// Sends a keep-alive while a majority is in reach. Returns whether it was acknowledged.
+    fn keep(&mut self, number: u64) -> bool {
+        let now = self.now();
+        let arrival = self.timers.renew(number, now);
+        if !self.clients.contains_key(&number) {
+            return false;
+        }
+        let acknowledged = match arrival {
+            TimerState::Running => true,
+            // It waits for the end of the lease.
+            TimerState::Expiring => self.flaws.over_expiry,
+            TimerState::Unknown => false,
+        };
+        let client = self.clients.get_mut(&number).expect("it lives");
+        client.arrived_ms = self.now_ms;
+        if acknowledged {
+            client.acknowledged_ms = self.now_ms;
+        }
+        acknowledged
+    }
+
+    /// Elects another leader or, with the planted flaw, an earlier one again. The proposal in
+    /// flight is inherited or lost.
+    fn elect(&mut self, leadership_to_go_on_with: Option<u64>, inherits: bool) {
+        let inherited = self.in_flight.take().filter(|_| inherits);
+        self.leadership += 1;
+        let first = |world: &mut Self| {
+            world.led_since_ms = world.now_ms;
+            let timers = LeaseTimers::begin(world.leadership, world.table.leases(), world.now());
+            let last = std::mem::replace(&mut world.timers, timers);
+            world.old.insert(last.leadership(), last);
+        };
+        if self.flaws.before_first_entry {
+            first(self);
+            self.in_flight = inherited;
+        } else {
+            if let Some(leases) = inherited {
+                self.apply(&Step::Expire { leases });
+            }
+            first(self);
+        }
+        if self.flaws.old_timers
+            && let Some(old) = leadership_to_go_on_with.and_then(|leadership| self.old.remove(&leadership))
+        {
+            self.timers = old;
+        }
+    }
+
+    fn early(&self) -> bool {
+        self.violations.iter().any(|violation| violation.contains("ended"))
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Event {
+    Create,
+    Keep(usize),
+    Pass(u64),
+    Elect { inherits: bool },
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let event = prop_oneof![
+        1 => Just(Event::Create),
+        6 => (0..4_usize).prop_map(Event::Keep),
+        6 => (100..2_500_u64).prop_map(Event::Pass),
+        2 => any::<bool>().prop_map(|inherits| Event::Elect { inherits }),
+    ];
+    proptest::collection::vec(event, 1..80)
+}
+
+fn run(events: &[Event], flaws: Flaws) -> World {
+    let mut world = World::new(flaws);
+    world.create();
+    for event in events {
+        match event {
+            Event::Create => world.create(),
+            Event::Keep(at) => {
+                if let Some(number) = world.clients.keys().nth(*at).copied() {
+                    world.keep(number);
+                }
+            }
+            Event::Pass(ms) => world.pass(*ms),
+            Event::Elect { inherits } => world.elect(None, *inherits),
+        }
+    }
+    world
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_lease_ends_early_and_every_abandoned_lease_ends(events in events()) {
+        let world = run(&events, Flaws::default());
+        prop_assert!(world.violations.is_empty(), "{:?}", world.violations);
+    }
+}
+
+/// Protocol C5: the log has no keep-alives, so a new leader cannot know how old the last one is.
+#[test]
+fn every_lease_has_its_full_time_again_when_a_leadership_starts() {
+    let mut world = World::new(Flaws::default());
+    world.create();
+    for _ in 0..3 {
+        world.pass(TTL_MS - 500);
+        world.elect(None, false);
+    }
+    world.pass(TTL_MS - 500);
+    assert_eq!(world.clients.len(), 1, "the lease ended before its time");
+    world.pass(1_500);
+    assert!(world.clients.is_empty() && world.violations.is_empty(), "{:?}", world.violations);
+}
+
+/// Checks that the run ends a lease early without this rule, and does not with all rules.
+fn only_without(flaws: Flaws, run: fn(Flaws) -> World) {
+    let sound = run(Flaws::default());
+    assert!(sound.violations.is_empty(), "{:?}", sound.violations);
+    let flawed = run(flaws);
+    assert!(flawed.early(), "nothing is wrong without the rule: {:?}", flawed.violations);
+}
+
+/// Passes time until an expiry is in flight.
+fn until_due(world: &mut World) {
+    while world.in_flight.is_none() {
+        world.tick();
+        assert!(world.now_ms < 60_000, "nothing is ever due");
+    }
+}
+
+#[test]
+fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
+    only_without(Flaws { before_first_entry: true, ..Flaws::default() }, |flaws| {
+        let mut world = World::new(flaws);
+        world.create();
+        until_due(&mut world);
+        world.elect(None, true);
+        world.keep(1);
+        world.pass(200);
+        world
+    });
+}
+
+#[test]
+fn a_keep_alive_waits_for_an_expiry_that_is_on_its_way() {
+    only_without(Flaws { over_expiry: true, ..Flaws::default() }, |flaws| {
+        let mut world = World::new(flaws);
+        world.create();
+        until_due(&mut world);
+        world.keep(1);
+        world.pass(200);
+        world
+    });
+}
+
+#[test]
+fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
+    only_without(Flaws { old_timers: true, ..Flaws::default() }, |flaws| {
+        let mut world = World::new(flaws);
+        world.create();
+        world.pass(1_000);
+        world.elect(None, false);
+        world.pass(3_000);
+        world.keep(1);
+        world.elect(Some(1), false);
+        world.pass(2_000);
+        world
+    });
+}
+
+#[test]
+fn a_planted_early_expiry_is_detected() {
+    only_without(Flaws { hasty: true, ..Flaws::default() }, |flaws| {
+        let mut world = World::new(flaws);
+        world.create();
+        world.keep(1);
+        world.pass(4_000);
+        world
+    });
+}
+
+/// All clients in a rack lose power (protocol C5). One log entry ends at most a thousand leases.
+#[test]
+fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
+    let mut table = Table::default();
+    for _ in 0..30_000 {
+        let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
+        table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut Events::default());
+    }
+    let began = Instant::now();
+    let mut timers = LeaseTimers::begin(1, table.leases(), began);
+    let due = began + Duration::from_millis(TTL_MS);
+    let (mut look, mut now) = (due, due);
+    while table.leases().next().is_some() {
+        let looked = now.max(look);
+        let mut events = Events::default();
+        table.apply_step(&Step::Expire { leases: timers.due(looked, |_| 0) }, &mut events);
+        // Committing takes time.
+        now = looked + Duration::from_millis(20);
+        events.leases.iter().for_each(|event| timers.apply(event, now));
+        look = timers.next_look(looked);
+    }
+    assert!(now - due <= Duration::from_secs(1), "{:?}", now - due);
+}

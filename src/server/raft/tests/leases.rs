@@ -1,0 +1,38 @@
+//! Leases of `cp` over real links and disks: a lease with very many entries.
+
+use quorate_api::{Action, EndTime, Outcome, Revision};
+
+use crate::registry::Registry;
+use crate::tests::clusters::raft::{Cluster, command_call};
+use crate::tests::clusters::raft_leases::{create, execute, id};
+
+/// Protocol C5: a lease with very many entries ends over several log entries, and a revoke is
+/// answered after the last one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revoke_of_a_lease_with_very_many_entries_is_answered_after_the_last_one() {
+    let cluster = Cluster::start(3).await;
+    let node = cluster.leader().await % 3 + 1;
+    execute(&cluster, node, create("l", 3_600_000)).await;
+    let registry = &cluster.nodes[&node].registry;
+    let mut before = 0;
+    for batch in 0..12 {
+        let join = |at: u64| Action::Join {
+            group: "g".parse().unwrap(),
+            member: format!("{batch}-{at}").parse().unwrap(),
+            meta: "{}".parse().unwrap(),
+            lease: Some(id("l")),
+        };
+        let reply = registry.batch((0..1_000).map(join).collect(), &command_call(20_000)).await.unwrap();
+        let Revision::Cp(revision) = reply.revision else { panic!("of another mode") };
+        before = revision;
+    }
+    // The node that gets the revoke judges the size by its own table. A follower that is two
+    // batches behind would end the lease in one log entry.
+    registry.ready(command_call(20_000).deadline).await.unwrap();
+    let revoke = || Action::RevokeLease { lease: id("l"), by: None };
+    let reply = registry.execute(revoke(), &command_call(20_000)).await.unwrap();
+    assert_eq!(reply.value, Outcome::Ended(EndTime::Now));
+    // One revision for the end of the lease, then 10,000 entries, then 2,000.
+    assert_eq!(reply.revision, Revision::Cp(before + 3));
+    assert_eq!(execute(&cluster, node, revoke()).await, Outcome::Ended(EndTime::Before));
+}

@@ -1,0 +1,223 @@
+//! Log entries that are longer than a sled value may be. They are written in pieces, and count only
+//! when complete.
+
+use std::fs;
+use std::time::Duration;
+
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+
+use super::storage::{all, as_killed, close, directory, entries, entry, open, open_with, refusal};
+use crate::raft::encoding::Encodable;
+use crate::raft::log::durable::{Fdatasync, SledDatabase};
+use crate::raft::log::journal;
+use crate::raft::log::layout::{PURGED, chunk_key, piece_key};
+use crate::raft::log::store::{LogLimits, LogStore};
+use crate::raft::types::{LogEntry, LogId, Proposal};
+use crate::tests::clusters::test_world;
+use crate::world::system_disk::SystemDisk;
+
+/// Returns an entry of `len` bytes, which takes several values in sled if it is long.
+fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
+    let bytes = (0..len).map(|at| (at / 11 + index as usize) as u8).collect::<Vec<_>>();
+    LogEntry::new(LogId::new_term_index(term, index), EntryPayload::Normal(Proposal::from_bytes(bytes.into())))
+}
+
+const LONG: usize = 1_100_000;
+
+#[tokio::test]
+async fn long_entries_among_short_ones_outlive_a_kill_a_truncation_and_a_purge() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    let all_of = |term| (0..30).map(move |at| if at % 3 == 0 { long_entry(term, at, LONG) } else { entry(term, at) });
+    store.blocking_append(all_of(1)).await.unwrap();
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap();
+    assert_eq!(all(&mut again.0).await, all_of(1).collect::<Vec<_>>());
+    close(again);
+
+    // After a long entry, before one, and then with other entries in their place.
+    store.truncate_after(Some(LogId::new_term_index(1, 27))).await.unwrap();
+    store.truncate_after(Some(LogId::new_term_index(1, 23))).await.unwrap();
+    store.blocking_append([long_entry(2, 24, 200_000), entry(2, 25)]).await.unwrap();
+    store.purge(LogId::new_term_index(1, 15)).await.unwrap();
+    let kept = all_of(1).skip(16).take(8).chain([long_entry(2, 24, 200_000), entry(2, 25)]).collect::<Vec<_>>();
+    assert_eq!(all(&mut store).await, kept);
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap();
+    assert_eq!(all(&mut again.0).await, kept);
+    close(again);
+}
+
+#[tokio::test]
+async fn a_purge_of_more_pieces_than_are_deleted_at_once_leaves_no_part_of_an_entry() {
+    let data = directory();
+    let (mut store, closed) = open(data.path()).unwrap();
+    for at in 0..40 {
+        store.blocking_append([long_entry(1, at, 700_000)]).await.unwrap();
+    }
+    store.purge(LogId::new_term_index(1, 35)).await.unwrap();
+    // A kill at any point of the purge leaves a log that opens and has the kept entries.
+    for at in 40..44 {
+        store.blocking_append([entry(1, at)]).await.unwrap();
+        let (_guard, killed) = as_killed(data.path());
+        let mut again = open_with(&killed, true, Fdatasync).unwrap();
+        let found = all(&mut again.0).await;
+        // A purge is durable only with the next checkpoint. Until then nothing may be missing.
+        let first = if found[0].log_id.index() == 0 { 0 } else { 36 };
+        assert!(found.iter().map(|entry| entry.log_id.index()).eq(first..=at));
+        close(again);
+    }
+    close((store, closed));
+    let mut again = open_with(data.path(), true, Fdatasync).unwrap();
+    assert!(all(&mut again.0).await.iter().map(|entry| entry.log_id.index()).eq(36..44));
+}
+
+#[tokio::test]
+async fn a_long_entry_is_read_from_disk_after_the_mirror_has_evicted_it() {
+    let data = directory();
+    let (mut store, _closed) = LogStore::open(
+        &test_world(),
+        data.path(),
+        false,
+        Box::new(Fdatasync),
+        LogLimits { cache_bytes: 64 * 1024, ..LogLimits::default() },
+    )
+    .unwrap();
+    let mut expected = Vec::new();
+    for at in 0..6 {
+        let more = [long_entry(1, 2 * at, LONG), entry(1, 2 * at + 1)];
+        store.save_committed(Some(LogId::new_term_index(1, 2 * at + 1))).await.unwrap();
+        store.blocking_append(more.clone()).await.unwrap();
+        expected.extend(more);
+    }
+    assert_eq!(all(&mut store).await, expected);
+    for at in 0..12 {
+        let some = store.limited_get_log_entries(at, 12).await.unwrap();
+        assert!(!some.is_empty() && some[0] == expected[at as usize], "from {at}");
+    }
+}
+
+/// A long entry whose write was interrupted is there completely or not at all, and all entries
+/// acknowledged before it are there.
+#[tokio::test]
+async fn a_partly_written_long_entry_is_discarded() {
+    tear("journal", 300_000).await;
+    tear("db", journal::LEN + 1).await;
+}
+
+/// Tears the file that an entry of this length is written to.
+async fn tear(file: &str, len: usize) {
+    let (_guards, before, old, whole) = loop {
+        let data = directory();
+        let mut store = open(data.path()).unwrap().0;
+        store.blocking_append(entries(1, 0..10)).await.unwrap();
+        let (first, before) = as_killed(data.path());
+        store.blocking_append([long_entry(1, 10, len)]).await.unwrap();
+        let (second, after) = as_killed(data.path());
+        let (old, whole) = (fs::read(before.join(file)).unwrap(), fs::read(after.join(file)).unwrap());
+        // After a pause the journal begins again. Then more than one file has changed.
+        if file != "journal" || old[..8] == whole[..8] {
+            break ((first, second), before, old, whole);
+        }
+    };
+    let common = old.iter().zip(&whole).take_while(|(old, new)| old == new).count();
+    let end = whole.len() - whole.iter().rev().take_while(|byte| **byte == 0).count();
+    assert!(end > common + len);
+    let (mut torn, mut complete) = (0, 0);
+    for cut in (common..end).step_by((end - common) / 12).chain([end]) {
+        let (_guard, copy) = as_killed(&before);
+        // New bytes up to the cut, and old bytes after it.
+        let mut bytes = old.clone();
+        bytes.resize(bytes.len().max(whole.len()), 0);
+        bytes[..cut].copy_from_slice(&whole[..cut]);
+        fs::write(copy.join(file), bytes).unwrap();
+        let mut again = open_with(&copy, true, Fdatasync).unwrap_or_else(|e| panic!("cut at {cut} of {end}: {e}"));
+        let found = all(&mut again.0).await;
+        assert_eq!(found[..10], entries(1, 0..10));
+        match &found[10..] {
+            [] => torn += 1,
+            [entry] => {
+                assert_eq!(*entry, long_entry(1, 10, len));
+                complete += 1;
+            }
+            more => panic!("{} entries", more.len()),
+        }
+        // The log continues from there.
+        let next = found.len() as u64;
+        again.0.blocking_append([entry(2, next)]).await.unwrap();
+        close(again);
+        // No piece of the discarded entry is left behind the new one.
+        close(open_with(&copy, true, Fdatasync).unwrap());
+    }
+    assert!(torn > 0 && complete > 0, "{torn} torn, {complete} complete");
+}
+
+/// sled may return too little without an error: every missing piece is noticed.
+#[tokio::test]
+async fn any_missing_piece_is_reported_as_damage() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    let all = [entry(1, 0), long_entry(1, 1, 300_000), entry(1, 2)];
+    store.0.clone().blocking_append(all.clone()).await.unwrap();
+    close(store);
+    for piece in 0..5 {
+        let (_guard, copy) = as_killed(data.path());
+        let mut disk = SledDatabase::open(&SystemDisk, &copy, Box::new(Fdatasync)).unwrap();
+        if piece == 0 { disk.remove(&chunk_key(1)) } else { disk.remove(&piece_key(1, piece)) }.unwrap();
+        disk.commit().unwrap();
+        drop(disk);
+        let line = refusal(open_with(&copy, true, Fdatasync));
+        let why = if piece == 0 { "has no beginning" } else { "lacks piece" };
+        assert!(line.contains("the log from entry 1 on") && line.contains(why), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn a_missing_end_of_the_last_acknowledged_entry_is_reported_as_damage() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    store.0.clone().blocking_append([entry(1, 0), long_entry(1, 1, 20_000)]).await.unwrap();
+    close(store);
+    let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
+    disk.remove(&piece_key(1, 2)).unwrap();
+    disk.commit().unwrap();
+    drop(disk);
+    let line = refusal(open_with(data.path(), true, Fdatasync));
+    assert!(line.contains("is damaged"), "{line}");
+}
+
+/// A purge deletes one piece after the other, and may be interrupted between two.
+#[tokio::test]
+async fn leftover_pieces_of_a_purged_entry_are_not_damage() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    let all_of = (0..4).map(|at| long_entry(1, at, 300_000)).collect::<Vec<_>>();
+    store.0.clone().blocking_append(all_of.clone()).await.unwrap();
+    close(store);
+    let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
+    disk.insert(PURGED, LogId::new_term_index(1, 1).encode()).unwrap();
+    disk.remove(&chunk_key(0)).unwrap();
+    disk.remove(&piece_key(1, 1)).unwrap();
+    disk.commit().unwrap();
+    drop(disk);
+    let mut again = open_with(data.path(), true, Fdatasync).unwrap();
+    assert_eq!(all(&mut again.0).await, all_of[2..]);
+    close(again);
+}
+
+#[tokio::test]
+async fn a_start_keeps_no_more_of_the_journal_in_memory_than_the_cache_allows() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    let expected = Vec::from_iter((0..8).map(|index| long_entry(1, index, 30_000)));
+    store.blocking_append(expected.clone()).await.unwrap();
+    let (_guard, killed) = as_killed(data.path());
+
+    let limits = LogLimits { cache_bytes: 64 * 1024, ..LogLimits::default() };
+    let (mut again, _closed) = LogStore::open(&test_world(), &killed, true, Box::new(Fdatasync), limits).unwrap();
+    assert!(again.cached_bytes() <= limits.cache_bytes, "{}", again.cached_bytes());
+    assert_eq!(all(&mut again).await, expected);
+}

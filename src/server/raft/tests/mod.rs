@@ -1,0 +1,20 @@
+//! The `cp` registry: its log, its snapshots, and whole nodes over real links and disks.
+
+mod batch;
+mod cluster;
+mod formats;
+mod journal;
+mod lease_time;
+mod leases;
+mod load;
+mod long_entries;
+mod network;
+mod openraft_assumptions;
+mod peers;
+mod reads;
+mod restore;
+mod scenarios;
+mod snapshots;
+mod storage;
+mod watch;
+mod watch_cluster;

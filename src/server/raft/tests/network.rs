@@ -1,0 +1,133 @@
+//! openraft's connections to its peers: opened when needed, and opened again.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use openraft::entry::RaftEntry;
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
+
+use crate::net::fault::{Direction, InjectedFault};
+use crate::net::link::Link;
+use crate::net::links::{Links, Purpose};
+use crate::net::tests::rpc::links;
+use crate::raft::leadership::Contacts;
+use crate::raft::message::{self, RaftRequest, RaftResponse};
+use crate::raft::network::{NetworkFactory, PeerClient};
+use crate::raft::types::{ClusterMember, LogEntry, LogId, Vote};
+
+const SOON: Duration = Duration::from_secs(20);
+
+async fn client(links: Links, peer: &Links, purpose: Purpose) -> PeerClient {
+    let contacts = Arc::new(Contacts::default());
+    let mut factory = NetworkFactory::new(links, contacts, SOON);
+    let node = ClusterMember::new(peer.local_addr().to_string());
+    match purpose {
+        Purpose::Heartbeat => factory.new_heartbeat_client(2, &node).await,
+        _ => factory.new_client(2, &node).await,
+    }
+}
+
+/// Answers each request on the next connection of this purpose, up to `count`, and then closes the
+/// connection.
+async fn answer(accepted: &mut tokio::sync::mpsc::Receiver<Link>, count: usize, answer: RaftResponse) {
+    let mut link = accepted.recv().await.unwrap();
+    for _ in 0..count {
+        if link.reader.recv().await.is_err() {
+            return;
+        }
+        link.writer.send(&message::encode_response(&answer)).await.unwrap();
+    }
+}
+
+/// The connection for elections is kept open, and dies with the peer's process. A leadership
+/// transfer is sent only once, so losing it leaves the cluster without a leader for half a second.
+#[tokio::test]
+async fn a_leadership_transfer_reaches_a_restarted_peer() {
+    let (one, two) = (links(1).await, links(2).await);
+    let mut accepted = two.accept(Purpose::Election);
+    tokio::spawn(async move {
+        for _ in 0..3 {
+            answer(&mut accepted, 1, RaftResponse::Transfer(Ok(()))).await;
+        }
+    });
+    let mut client = client(one, &two, Purpose::Election).await;
+    for round in 0..3 {
+        let request = TransferLeaderRequest::new(Vote::new_committed(1, 1), 2, None);
+        let answered = client.transfer_leader(request, RPCOption::new(SOON)).await;
+        assert!(matches!(answered, Ok(Ok(()))), "{round}: {answered:?}");
+    }
+}
+
+/// A dial takes several round trips. It was once cancelled and restarted with each heartbeat, and
+/// never finished.
+#[tokio::test]
+async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
+    const HEARTBEAT: Duration = Duration::from_millis(300);
+    let (one, two) = (links(1).await, links(2).await);
+    let late = InjectedFault { delay: HEARTBEAT * 2 / 3, ..InjectedFault::default() };
+    one.faults().set([((2, Direction::Incoming), late)]);
+    let mut accepted = two.accept(Purpose::Heartbeat);
+    tokio::spawn(async move {
+        answer(&mut accepted, usize::MAX, RaftResponse::Append(AppendEntriesResponse::Success)).await
+    });
+    let mut client = client(one, &two, Purpose::Heartbeat).await;
+    for _ in 0..20 {
+        let vote = Vote::new_committed(1, 1);
+        let beat = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        // openraft also drops the whole call.
+        let answered = tokio::time::timeout(HEARTBEAT, client.append_entries(beat, RPCOption::new(HEARTBEAT))).await;
+        if matches!(answered, Ok(Ok(AppendEntriesResponse::Success))) {
+            return;
+        }
+    }
+    panic!("no heartbeat was ever answered");
+}
+
+#[tokio::test]
+async fn the_commits_of_a_steady_writer_travel_with_the_next_entry_and_the_last_one_alone() {
+    const WRITES: u64 = 200;
+    let id = |index| LogId::new_term_index(1, index);
+    let request = move |committed, entries| AppendEntriesRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: Some(id(committed)),
+        entries,
+        leader_commit: Some(id(committed)),
+    };
+    let write = move |index| [request(index - 1, vec![LogEntry::new_blank(id(index))]), request(index, Vec::new())];
+    let taken = Arc::new(AtomicUsize::new(0));
+    let counter = taken.clone();
+    let requests = stream::iter((1..=WRITES).flat_map(write)).chain(stream::pending()).inspect(move |_| {
+        counter.fetch_add(1, Ordering::Relaxed);
+    });
+
+    let (one, two) = (links(1).await, links(2).await);
+    let mut accepted = two.accept(Purpose::Replication);
+    let mut client = client(one, &two, Purpose::Replication).await;
+    let answers = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
+    let follower = async {
+        let mut link = accepted.recv().await.unwrap();
+        let (mut entries, mut commits_alone, mut committed) = (Vec::new(), 0, 0);
+        while committed < WRITES {
+            let request = message::decode_request(link.reader.recv().await.unwrap()).unwrap();
+            let RaftRequest::Append(append) = request else { panic!("not an append") };
+            committed = append.leader_commit.unwrap().index();
+            // Otherwise openraft would take this answer for one to a later request.
+            let number = 2 * committed as usize + append.entries.len();
+            assert_eq!(number, taken.load(Ordering::Relaxed), "the last request taken is the one sent");
+            commits_alone += u64::from(append.entries.is_empty());
+            entries.extend(append.entries.iter().map(|entry| entry.log_id.index()));
+            let success = message::encode_response(&RaftResponse::Append(AppendEntriesResponse::Success));
+            link.writer.send(&success).await.unwrap();
+        }
+        (entries, commits_alone)
+    };
+    let (entries, commits_alone) = tokio::select! {
+        received = tokio::time::timeout(SOON, follower) => received.expect("the last commit arrives"),
+        answers = answers.collect::<Vec<_>>() => panic!("replication ended with {:?}", answers.last()),
+    };
+    assert_eq!(entries, (1..=WRITES).collect::<Vec<_>>());
+    assert!(commits_alone < WRITES / 4, "{commits_alone} commits were sent alone");
+}

@@ -1,0 +1,302 @@
+//! Behaviour of openraft that this project relies on, and whose change no other test would notice.
+//! Read this again at every upgrade.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RPCError, RaftError, ReplicationClosed, StreamingError};
+use openraft::network::{NetSnapshot, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
+};
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{Config, LinearizerOption, OptionalSend};
+use tempfile::TempDir;
+use test_support::temporary;
+use tokio::sync::{mpsc, watch};
+
+use crate::feed::Feed;
+use crate::net::fault::FaultTable;
+use crate::net::links::{Links, NodeIdentity};
+use crate::raft::forward::NOT_LEADER;
+use crate::raft::leadership::Contacts;
+use crate::raft::log::durable::Fdatasync;
+use crate::raft::log::store::{LogLimits, LogStore};
+use crate::raft::network::NetworkFactory;
+use crate::raft::node::end_node_when_raft_fails;
+use crate::raft::propose::note;
+use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
+use crate::raft::state_machine::{Raft, StateMachine};
+use crate::raft::step::Step;
+use crate::raft::types::{ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote};
+use crate::tests::clusters::test_world;
+
+async fn node(data: &TempDir) -> (Raft, LogStore) {
+    node_over(network().await, data).await
+}
+
+async fn network() -> NetworkFactory {
+    let identity = NodeIdentity { cluster: "test".into(), node: 1, run: 1, policy: "oldest".into() };
+    let links = Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await;
+    let contacts = Arc::new(Contacts::default());
+    NetworkFactory::new(links.unwrap(), contacts, std::time::Duration::from_millis(300))
+}
+
+async fn node_over<N>(network: N, data: &TempDir) -> (Raft, LogStore)
+where
+    N: RaftNetworkFactory<TypeConfig, Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>>,
+{
+    let log = log(data);
+    (node_with(network, log.clone(), log.clone(), data).await, log)
+}
+
+fn log(data: &TempDir) -> LogStore {
+    LogStore::open(&test_world(), &data.path().join("raft"), false, Box::new(Fdatasync), LogLimits::default())
+        .unwrap()
+        .0
+}
+
+async fn node_with<N, S>(network: N, store: S, log: LogStore, data: &TempDir) -> Raft
+where
+    N: RaftNetworkFactory<TypeConfig, Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>>,
+    S: RaftLogStorage<TypeConfig>,
+{
+    let snapshots = SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
+    let (machine, _) = StateMachine::new(snapshots, Some(log.durable()), Feed::new(1, 100), Arc::default());
+    let config = Config { enable_elect: false, ..Config::default() };
+    Raft::new(1, Arc::new(config), network, store, machine).await.unwrap()
+}
+
+/// Protocol C4: an expiry is appended under the leadership whose timer ran out, or not at all.
+/// openraft compares the leadership when it appends, so that a node that leads again, or was asleep
+/// meanwhile, cannot confuse the two.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_note_of_an_earlier_leadership_is_not_appended_under_a_later_one() {
+    let data = temporary();
+    let (raft, mut log) = node(&data).await;
+    raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await.unwrap();
+    let lead_after = async |former: u64| {
+        raft.trigger().elect(false).await.unwrap();
+        let led = raft.wait(Some(std::time::Duration::from_secs(20)));
+        let leads = |metrics: &openraft::RaftMetrics<_>| {
+            metrics.current_leader == Some(1) && metrics.current_term > former && metrics.last_applied.is_some()
+        };
+        led.metrics(leads, "it leads anew").await.unwrap().current_term
+    };
+    let expiry = Step::Expire { leases: vec![7] };
+    let first = lead_after(0).await;
+    note(&raft, first, &expiry).await.unwrap();
+    // Another node leads in between.
+    let last = log.get_log_state().await.unwrap().last_log_id;
+    let vote = Vote::new_committed(first + 1, 2);
+    let request = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
+    assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
+    assert_eq!(note(&raft, first, &expiry).await, Err(NOT_LEADER));
+    let second = lead_after(first).await;
+    note(&raft, second, &expiry).await.unwrap();
+    let before = log.get_log_state().await.unwrap().last_log_id;
+    for other in [first, second + 1] {
+        assert_eq!(note(&raft, other, &expiry).await, Err(NOT_LEADER));
+    }
+    assert_eq!(log.get_log_state().await.unwrap().last_log_id, before);
+    raft.shutdown().await.unwrap();
+}
+
+/// Protocol C3 calls a command "not applied" when openraft names another leader. That is true only
+/// if openraft does so before it appends.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_redirected_to_the_leader_has_not_been_appended() {
+    let data = temporary();
+    let (raft, mut log) = node(&data).await;
+    let command = || Proposal::from_bytes(vec![1; 100].into());
+    let sent_on = |result: Result<_, RaftError<_, ClientWriteError<_>>>| match result {
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward.leader_id,
+        Err(other) => panic!("{other}"),
+        Ok::<openraft::raft::ClientWriteResponse<_>, _>(_) => panic!("it was written"),
+    };
+
+    assert_eq!(sent_on(raft.client_write(command()).await), None);
+    assert_eq!(log.get_log_state().await.unwrap().last_log_id, None);
+
+    // A leader appears: node 2 of three.
+    let members = (1..=3).map(|id| (id, ClusterMember::new(format!("127.0.0.1:{id}")))).collect::<BTreeMap<_, _>>();
+    let entry = openraft::entry::RaftEntry::new(
+        LogId::new_term_index(5, 0),
+        openraft::EntryPayload::Membership(RaftMembership::from(members)),
+    );
+    let vote = Vote::new_committed(5, 2);
+    let request = AppendEntriesRequest { vote, prev_log_id: None, entries: vec![entry], leader_commit: None };
+    assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
+    let before = log.get_log_state().await.unwrap().last_log_id;
+    assert!(before.is_some());
+    assert_eq!(sent_on(raft.client_write(command()).await), Some(2));
+    assert_eq!(log.get_log_state().await.unwrap().last_log_id, before);
+    raft.shutdown().await.unwrap();
+}
+
+/// A peer that votes for everybody and answers heartbeats, but takes entries only once it is
+/// allowed to.
+#[derive(Clone)]
+struct GatedPeer {
+    takes_entries: watch::Receiver<bool>,
+    is_for_heartbeats: bool,
+}
+
+impl RaftNetworkFactory<TypeConfig> for GatedPeer {
+    type Network = Self;
+
+    async fn new_client(&mut self, _: u64, _: &ClusterMember) -> Self {
+        self.clone()
+    }
+
+    async fn new_heartbeat_client(&mut self, _: u64, _: &ClusterMember) -> Self {
+        Self { is_for_heartbeats: true, ..self.clone() }
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for GatedPeer {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        _: AppendEntriesRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if !self.is_for_heartbeats {
+            self.takes_entries.wait_for(|takes| *takes).await.expect("the test lasts longer");
+        }
+        Ok(AppendEntriesResponse::Success)
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(VoteResponse::new(request.vote, None, true))
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        _: Vote,
+        _: Snapshot,
+        _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        unreachable!("the log is short")
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        _: TransferLeaderRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        unreachable!("nobody wants another leader")
+    }
+}
+
+/// A new leader does not know how much of its log the former one had committed, until an entry of
+/// its own term is committed (Raft, section 8; rqlite once answered earlier). Heartbeats do not
+/// tell it, so a read has to wait for more than the known commit index.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
+    let data = temporary();
+    let (let_take, takes_entries) = watch::channel(false);
+    let (raft, _log) = node_over(GatedPeer { takes_entries, is_for_heartbeats: false }, &data).await;
+    // This node has the former leader's last entry, but does not know that it was committed and
+    // acknowledged.
+    let members = (1..=2).map(|id| (id, ClusterMember::new(format!("127.0.0.1:{id}")))).collect::<BTreeMap<_, _>>();
+    let entry = |index, payload| openraft::entry::RaftEntry::new(LogId::new_term_index(5, index), payload);
+    let entries = vec![
+        entry(0, openraft::EntryPayload::Membership(RaftMembership::from(members))),
+        entry(1, openraft::EntryPayload::Blank),
+    ];
+    let committed = Some(LogId::new_term_index(5, 0));
+    let vote = Vote::new_committed(5, 2);
+    let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: committed };
+    assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
+
+    raft.trigger().elect(false).await.unwrap();
+    let timeout = std::time::Duration::from_secs(20);
+    let leads = |metrics: &openraft::RaftMetrics<_>| metrics.current_leader == Some(1) && metrics.current_term > 5;
+    raft.wait(Some(timeout)).metrics(leads, "it leads").await.unwrap();
+    let option = LinearizerOption::new(Some(std::time::Duration::ZERO), true).with_wait_timeout(timeout);
+    let linearizer = raft.get_read_linearizer(option).await.unwrap();
+    let read = linearizer.read_log_id();
+    assert_eq!((read.committed_leader_id().term, read.index()), (6, 2));
+    let applied = raft.metrics().borrow_watched().last_applied;
+    assert!(applied.is_none_or(|applied| applied.index() == 0), "{applied:?}");
+    // The entry that the read waits for is committed as soon as the peer takes entries.
+    let_take.send_replace(true);
+    raft.wait(Some(timeout)).applied_index_at_least(Some(2), "its own entry is committed").await.unwrap();
+    raft.shutdown().await.unwrap();
+}
+
+/// A log that panics at its first entry, as if it had a bug.
+#[derive(Clone)]
+struct Panicking(LogStore);
+
+impl RaftLogReader<TypeConfig> for Panicking {
+    async fn try_get_log_entries<RB: std::ops::RangeBounds<u64> + Clone + std::fmt::Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> std::io::Result<Vec<LogEntry>> {
+        self.0.try_get_log_entries(range).await
+    }
+
+    async fn read_vote(&mut self) -> std::io::Result<Option<Vote>> {
+        self.0.read_vote().await
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for Panicking {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> std::io::Result<LogState<TypeConfig>> {
+        self.0.get_log_state().await
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> std::io::Result<()> {
+        self.0.save_vote(vote).await
+    }
+
+    async fn append<I>(&mut self, _: I, _: IOFlushed<TypeConfig>) -> std::io::Result<()>
+    where
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        panic!("a bug in the log");
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> std::io::Result<()> {
+        self.0.truncate_after(last).await
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> std::io::Result<()> {
+        self.0.purge(log_id).await
+    }
+}
+
+/// A panic ends openraft's task without a trace in its metrics. The node must exit too, because
+/// nobody restarts a node that still answers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_openrafts_task_ends_the_node() {
+    let data = temporary();
+    let log = log(&data);
+    let raft = node_with(network().await, Panicking(log.clone()), log, &data).await;
+    let (said, mut heard) = mpsc::unbounded_channel();
+    tokio::spawn(end_node_when_raft_fails(
+        raft.clone(),
+        test_world().on_fatal(move |line| said.send(line.to_owned()).unwrap()),
+    ));
+    let founded = raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
+    assert!(founded.is_err(), "the log took an entry");
+    let line = tokio::time::timeout(std::time::Duration::from_secs(20), heard.recv()).await.unwrap().unwrap();
+    assert!(line.contains("this node stops") && !line.contains('\n'), "{line}");
+}

@@ -1,0 +1,66 @@
+//! Read rounds: many reads share one round, and are linearizable only if the right round answers
+//! each.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_api::FailureReason;
+use tokio::sync::watch;
+
+use crate::raft::reads::{Rounds, rounds};
+
+/// Returns rounds that end only when allowed to, and that return the value written when they began.
+/// Also returns the number of rounds begun, the written value, and the number of rounds that may
+/// end.
+fn gated_rounds() -> (Rounds<u64>, watch::Receiver<u64>, Arc<AtomicU64>, watch::Sender<u64>) {
+    let (began, begun) = watch::channel(0);
+    let (let_end, may_end) = watch::channel(0);
+    let written = Arc::new(AtomicU64::new(0));
+    let at = written.clone();
+    let rounds = rounds(move || {
+        let (found, mut may_end) = (at.load(Ordering::SeqCst), may_end.clone());
+        began.send_modify(|rounds| *rounds += 1);
+        let round = *began.borrow();
+        async move {
+            may_end.wait_for(|ended| *ended >= round).await.expect("the test lasts longer");
+            // The first round fails, as if its leader had been replaced.
+            if round == 1 { Err(FailureReason::NoLeader) } else { Ok(found) }
+        }
+    });
+    (rounds, begun, written, let_end)
+}
+
+async fn join(rounds: &Rounds<u64>) -> Result<u64, FailureReason> {
+    rounds.call(()).await.expect("there is room")
+}
+
+/// etcd once answered a retried read with an index from before the retry: writes acknowledged in
+/// between were missing.
+#[tokio::test]
+async fn a_read_that_is_tried_again_begins_a_new_round() {
+    let (rounds, begun, written, let_end) = gated_rounds();
+    let_end.send_replace(u64::MAX);
+    assert_eq!(join(&rounds).await, Err(FailureReason::NoLeader));
+    written.store(7, Ordering::SeqCst);
+    assert_eq!(join(&rounds).await, Ok(7));
+    written.store(8, Ordering::SeqCst);
+    assert_eq!(join(&rounds).await, Ok(8), "nor does a round that went well serve anybody later");
+    assert_eq!(*begun.borrow(), 3);
+}
+
+#[tokio::test]
+async fn a_read_does_not_join_a_round_that_began_before_it() {
+    let (rounds, mut begun, written, let_end) = gated_rounds();
+    let (first, later) = tokio::join!(join(&rounds), async {
+        begun.wait_for(|rounds| *rounds == 1).await.unwrap();
+        // Acknowledged while the first round is under way.
+        written.store(7, Ordering::SeqCst);
+        let (later, ()) = tokio::join!(join(&rounds), async {
+            tokio::task::yield_now().await;
+            let_end.send_replace(2);
+        });
+        later
+    });
+    assert_eq!((first, later), (Err(FailureReason::NoLeader), Ok(7)));
+    assert_eq!(*begun.borrow(), 2);
+}

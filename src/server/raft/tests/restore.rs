@@ -1,0 +1,100 @@
+//! A cluster restored from a backup (protocol C11).
+
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+
+use quorate_api::{Action, Command, Condition, Meta, UnixMillis};
+use serde_json::json;
+use test_support::temporary;
+
+use super::snapshots::old_registration;
+use crate::raft::backup::{self, BackupDraft, BackupError};
+use crate::raft::log::durable::Fdatasync;
+use crate::raft::snapshot::SnapshotStore;
+use crate::raft::table::{Events, Table};
+use crate::tests::clusters::test_world;
+use crate::{Source, restore};
+
+/// The time to live of each lease, in the order of their creation.
+fn ttls(table: &Table) -> Vec<u64> {
+    table.leases().map(|facts| facts.ttl_ms).collect()
+}
+
+#[tokio::test]
+async fn c11_leases_are_restored_from_a_backup() {
+    let mut table = Table::default();
+    for (lease, ttl_ms) in [("a", 60_000), ("b", 20_000), ("c", 50_000)] {
+        let action = Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None };
+        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+    }
+    let dir = temporary();
+    let (file, data) = (dir.path().join("backup"), dir.path().join("data"));
+    write(&file, table);
+    restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None).await.unwrap();
+    let store = SnapshotStore::open(&test_world(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
+    let found = store.current().unwrap();
+    let content = store.install(&found.meta, &found.snapshot).unwrap();
+    assert_eq!(ttls(&content.table), [60_000, 20_000, 50_000]);
+}
+
+fn write(file: &Path, table: Table) {
+    let mut file = File::create(file).unwrap();
+    let draft = BackupDraft::new("0.1.0", "old", table, 3, UnixMillis(0)).unwrap();
+    draft.write(&mut |piece| file.write_all(&piece)).unwrap();
+}
+
+/// A later release may allow shorter names than the one that wrote the backup.
+#[test]
+fn a_backup_with_names_that_are_now_invalid_is_still_read() {
+    let mut table = Table::default();
+    table.apply_step(&old_registration().decode().unwrap(), &mut Events::default());
+    let dir = temporary();
+    let file = dir.path().join("backup");
+    write(&file, table.clone());
+    assert_eq!(backup::read(&file).unwrap().1, table);
+}
+
+/// A backup's checksum shows that it is complete, not that it is consistent. Such a file once gave
+/// a cluster whose fencing tokens went backwards, or one that crashed at each start.
+#[test]
+fn a_backup_whose_parts_do_not_fit_together_is_refused() {
+    let mut table = Table::default();
+    let (name, group) = ("n".parse().unwrap(), "g".parse().unwrap());
+    let (owner, member, lease) = ("a".parse().unwrap(), "m".parse().unwrap(), || Some("l".parse().unwrap()));
+    for action in [
+        Action::CreateLease { lease: lease(), ttl_ms: 60_000, credential: None },
+        Action::Register { name, owner, meta: Meta::empty(), lease: lease(), condition: Condition::Free },
+        Action::Join { group, member, meta: Meta::empty(), lease: lease() },
+        Action::CreateLease { lease: Some("m".parse().unwrap()), ttl_ms: 60_000, credential: None },
+        Action::RevokeLease { lease: "m".parse().unwrap(), by: None },
+    ] {
+        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+    }
+    let whole = serde_json::to_value(&table).unwrap();
+    assert_eq!(serde_json::from_value::<Table>(whole.clone()).unwrap(), table);
+    let dir = temporary();
+    let file = dir.path().join("backup");
+    let read = |table: Table| {
+        write(&file, table);
+        backup::read(&file)
+    };
+    assert_eq!(read(table).unwrap().1.revision(), 5);
+    for (at, wrong) in [
+        ("/revision", json!(u64::MAX - 5)),
+        ("/revision", json!(2)),
+        ("/names", json!({})),
+        ("/groups/g", json!({})),
+        ("/leases/live", json!({})),
+        ("/leases/ids", json!({})),
+        ("/leases/live/l/entries", json!(1)),
+        ("/leases/live/l/ttl_ms", json!(u64::MAX)),
+        ("/leases/bound", json!([])),
+        ("/leases/ended", json!({})),
+    ] {
+        let mut table = whole.clone();
+        *table.pointer_mut(at).unwrap() = wrong.clone();
+        let refused = read(serde_json::from_value(table).unwrap());
+        assert!(matches!(refused, Err(BackupError::Damaged { .. })), "{at} = {wrong}");
+    }
+}

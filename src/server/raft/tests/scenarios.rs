@@ -1,0 +1,55 @@
+//! A node that lags must not answer from its own state.
+
+use std::time::Duration;
+
+use quorate_api::{Action, Consistency, EndTime, Outcome, Refusal};
+
+use crate::node::config::Flaw;
+use crate::registry::Registry;
+use crate::tests::clusters::raft::{Cluster, command_call, whereis_in};
+
+fn unregister(name: &str) -> Action {
+    Action::Unregister { name: name.parse().unwrap(), token: None }
+}
+
+/// Collects the refusals of a node that receives everything late (protocol C2).
+async fn refusals_of_a_lagging_node_are_as_new_as_the_call(flaws: &[Flaw]) -> Result<(), String> {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let late = leader % 3 + 1;
+    cluster.delay(late, Duration::from_millis(60));
+    let (registry, mut has_lagged) = (cluster.flawed(late, flaws), false);
+    for at in 0..5 {
+        let name = format!("n{at}");
+        cluster.register(leader, &name, "a").await.unwrap();
+        has_lagged |= cluster.whereis(late, &name, Consistency::Stale).await == Ok(None);
+        let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
+        if found.as_deref() != Some("a") {
+            return Err(format!("{name} was acknowledged, and is not found"));
+        }
+        let taken = cluster.register(late, &name, "b").await.unwrap();
+        assert!(matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })), "{taken:?}");
+        let ended = cluster.nodes[&leader].registry.execute(unregister(&name), &command_call(5_000)).await.unwrap();
+        assert_eq!(ended.value, Outcome::Ended(EndTime::Now));
+        let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
+        if found.is_some() {
+            return Err(format!("{name} was given up, and is found"));
+        }
+        let again = cluster.nodes[&late].registry.execute(unregister(&name), &command_call(5_000)).await.unwrap();
+        assert_eq!(again.value, Outcome::Refused(Refusal::NotFound));
+        let granted = cluster.register(late, &name, "b").await.unwrap();
+        assert!(matches!(granted, Outcome::Granted { .. }), "{granted:?}");
+    }
+    assert!(has_lagged, "nothing was shown: the node was never behind");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lagging_node_does_not_refuse_commands_from_its_stale_state() {
+    refusals_of_a_lagging_node_are_as_new_as_the_call(&[]).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lagging_node_that_reads_locally_is_found_out() {
+    refusals_of_a_lagging_node_are_as_new_as_the_call(&[Flaw::LocalReads]).await.unwrap_err();
+}

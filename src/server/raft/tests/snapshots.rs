@@ -1,0 +1,363 @@
+//! Snapshots arrive in pieces, and count only when complete, wherever they are interrupted.
+
+use std::path::Path;
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use futures_util::stream;
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder, RaftStateMachine};
+use quorate_api::{Action, Answer, Command, Condition, Holder, Meta, Page, Query, UnixMillis};
+use test_support::own_process::in_own_process;
+
+use super::storage::{self, Gate, as_killed, directory, entries};
+use crate::feed::Feed;
+use crate::raft::backup::read_survivor;
+use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
+use crate::raft::snapshot::SnapshotStore;
+use crate::raft::snapshot_format::{self, SnapshotContent};
+use crate::raft::state_machine::StateMachine;
+use crate::raft::step::Step;
+use crate::raft::table::Events;
+use crate::raft::types::{LogEntry, LogId, Proposal, SnapshotMeta, Vote};
+use crate::tests::clusters::raft::Cluster;
+use crate::tests::clusters::test_world;
+use crate::world::system_disk::SystemDisk;
+
+const SOON: Duration = Duration::from_secs(20);
+
+fn content(names: usize) -> SnapshotContent {
+    let mut content = SnapshotContent::default();
+    for at in 0..names {
+        let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(1_000)).parse::<Meta>().unwrap();
+        let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
+        let action = Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
+        content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+    }
+    content
+}
+
+fn pieces(content: &SnapshotContent) -> Vec<Vec<u8>> {
+    let mut pieces = Vec::new();
+    let mut take = |piece: bytes::Bytes| {
+        pieces.push(piece.to_vec());
+        Ok(())
+    };
+    snapshot_format::encode(content, &mut take).unwrap();
+    pieces
+}
+
+fn meta(index: u64) -> SnapshotMeta {
+    SnapshotMeta { last_log_id: Some(LogId::new_term_index(1, index)), ..SnapshotMeta::default() }
+}
+
+fn open(path: &Path) -> Arc<SnapshotStore> {
+    SnapshotStore::open(&test_world(), path, false, Box::new(Fdatasync)).unwrap()
+}
+
+fn close(store: Arc<SnapshotStore>) {
+    let closed = store.when_closed().unwrap();
+    drop(store);
+    closed.wait(Duration::from_secs(10));
+}
+
+/// Returns the number of pieces of which a closed store has any row.
+fn stored_pieces(path: &Path) -> usize {
+    let disk = SledDatabase::open(&SystemDisk, path, Box::new(Fdatasync)).unwrap();
+    let keys = disk.keys(b"S").map(Result::unwrap).filter(|key| key.starts_with(b"S"));
+    // The last byte of a key is the number of the row.
+    keys.map(|key| key[..key.len() - 1].to_vec()).collect::<std::collections::BTreeSet<_>>().len()
+}
+
+fn current(store: &Arc<SnapshotStore>) -> (Option<LogId>, SnapshotContent) {
+    let snapshot = store.current().unwrap();
+    let content = store.install(&snapshot.meta, &snapshot.snapshot).unwrap();
+    (snapshot.meta.last_log_id, content)
+}
+
+/// Receives these pieces and installs them.
+fn receive(store: &Arc<SnapshotStore>, index: u64, pieces: &[Vec<u8>]) -> std::io::Result<SnapshotContent> {
+    let mut draft = store.draft()?;
+    pieces.iter().try_for_each(|piece| draft.push(piece))?;
+    store.install(&meta(index), &draft.finish()?)
+}
+
+#[test]
+fn a_snapshot_that_has_arrived_replaces_the_current_one_and_leaves_nothing_of_it() {
+    let data = directory();
+    let store = open(data.path());
+    store.build(&meta(5), &content(300)).unwrap();
+    let arrived = content(500);
+    assert_eq!(receive(&store, 9, &pieces(&arrived)).unwrap(), arrived);
+    assert_eq!(current(&store), (meta(9).last_log_id, arrived.clone()));
+    // An older snapshot does not replace it, though it was complete.
+    receive(&store, 7, &pieces(&content(200))).unwrap();
+    assert_eq!(current(&store).0, meta(9).last_log_id);
+    close(store);
+    let again = open(data.path());
+    assert_eq!(current(&again), (meta(9).last_log_id, arrived.clone()));
+    close(again);
+    assert_eq!(stored_pieces(data.path()), pieces(&arrived).len());
+}
+
+/// Without the placeholders, sled writes each row nearly four times.
+#[test]
+fn the_rows_of_a_snapshot_are_written_about_once() {
+    if !in_own_process("raft::tests::snapshots::the_rows_of_a_snapshot_are_written_about_once") {
+        return;
+    }
+    let written_by_process = || {
+        let counters = std::fs::read_to_string("/proc/self/io").unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
+    };
+    let data = directory();
+    let store = open(data.path());
+
+    let before = written_by_process();
+    store.build(&meta(5), &content(4_000)).unwrap();
+    let factor = (written_by_process() - before) as f64 / store.size() as f64;
+    assert!((0.9..1.5).contains(&factor), "the snapshot was written {factor:.1} times");
+    close(store);
+}
+
+#[test]
+fn an_incomplete_snapshot_changes_nothing() {
+    let data = directory();
+    let store = open(data.path());
+    let kept = content(300);
+    store.build(&meta(5), &kept).unwrap();
+    let whole = pieces(&content(500));
+    let (mut swapped, mut flipped, mut longer) = (whole.clone(), whole.clone(), whole.clone());
+    swapped.swap(1, 3);
+    flipped[0][0] ^= 1;
+    longer.push(vec![7]);
+    for (what, torn) in
+        [("without its end", &whole[..4]), ("swapped", &swapped), ("flipped", &flipped), ("longer", &longer)]
+    {
+        assert!(receive(&store, 9, torn).is_err(), "{what}");
+        assert_eq!(current(&store), (meta(5).last_log_id, kept.clone()), "{what}");
+    }
+    // The connection breaks, and the leader begins again.
+    let mut draft = store.draft().unwrap();
+    whole[..5].iter().for_each(|piece| draft.push(piece).unwrap());
+    drop(draft);
+    let (_guard, killed) = as_killed(data.path());
+    let mut draft = store.draft().unwrap();
+    whole[..3].iter().for_each(|piece| draft.push(piece).unwrap());
+    drop(draft);
+    drop(store.draft().unwrap());
+    close(store);
+    assert_eq!(stored_pieces(data.path()), pieces(&kept).len(), "what was given up is gone");
+    // A kill in the middle.
+    let again = open(&killed);
+    assert_eq!(current(&again), (meta(5).last_log_id, kept.clone()));
+    close(again);
+    assert_eq!(stored_pieces(&killed), pieces(&kept).len());
+}
+
+/// Sending a large table takes longer than the time between two snapshots.
+#[tokio::test]
+async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
+    let data = directory();
+    let store = open(data.path());
+    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    store.build(&meta(5), &content(300)).unwrap();
+    let sent = store.current().unwrap().snapshot;
+    assert!(machine.try_create_snapshot_builder(false).await.is_none());
+
+    // Even if a new snapshot is forced, the old one stays until it has been read.
+    store.build(&meta(9), &content(10)).unwrap();
+    let read = (0..sent.pieces()).map(|at| sent.piece(at).unwrap().to_vec()).collect::<Vec<_>>();
+    assert_eq!(read, pieces(&content(300)));
+    drop(sent);
+    assert!(machine.try_create_snapshot_builder(false).await.is_some());
+    store.delete_garbage().unwrap();
+    drop(machine);
+    close(store);
+    assert_eq!(stored_pieces(data.path()), pieces(&content(10)).len());
+}
+
+#[tokio::test]
+async fn s4_a_store_has_at_most_two_snapshots() {
+    let data = directory();
+    let store = open(data.path());
+    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    store.build(&meta(5), &content(300)).unwrap();
+    let sent = store.current().unwrap().snapshot;
+    store.build(&meta(9), &content(10)).unwrap();
+
+    let (permit, received) = (store.reserve().await, store.draft().unwrap());
+    assert!(sent.piece(0).is_err(), "a slow peer must not keep a third snapshot");
+    view.want_snapshot(true);
+    assert!(machine.try_create_snapshot_builder(false).await.is_none(), "none is built while one arrives");
+
+    drop((permit, received));
+    let builder = machine.try_create_snapshot_builder(false).await.unwrap();
+    assert!(store.try_reserve().is_none(), "none arrives while one is built");
+    drop((builder, machine, sent));
+    close(store);
+    assert_eq!(stored_pieces(data.path()), pieces(&content(10)).len());
+}
+
+/// A request for a snapshot is repeated until Raft reports one, so the last repetition may be late.
+#[tokio::test]
+async fn the_same_snapshot_is_not_written_twice() {
+    let data = directory();
+    let (mut machine, view) = StateMachine::new(open(data.path()), None, Feed::new(1, 10), Arc::default());
+    for index in 0..2 {
+        let entry = LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Blank);
+        machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
+        view.want_snapshot(true);
+        machine.try_create_snapshot_builder(false).await.unwrap().build_snapshot().await.unwrap();
+        view.want_snapshot(true);
+        assert!(machine.try_create_snapshot_builder(false).await.is_none(), "again at entry {index}");
+    }
+}
+
+fn registration(name: &str) -> Proposal {
+    let (name, owner) = (name.parse().unwrap(), "owner".parse().unwrap());
+    let action = Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free };
+    Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
+}
+
+/// Returns the registration of a name with a line break, which an earlier release may have allowed.
+pub fn old_registration() -> Proposal {
+    let step = registration("old_name");
+    let bytes = step.bytes().iter().map(|byte| if *byte == b'_' { b'\n' } else { *byte }).collect::<Vec<_>>();
+    let old = Proposal::from_bytes(bytes.into());
+    assert!(old.check_forwarded().is_err(), "it is let in today");
+    old
+}
+
+/// Applies these proposals as the entries from this index on.
+async fn apply(machine: &mut StateMachine, first: u64, proposals: Vec<Proposal>) {
+    let entry = |(index, proposal)| {
+        let entry = LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Normal(proposal));
+        Ok((entry, None))
+    };
+    machine.apply(stream::iter((first..).zip(proposals).map(entry))).await.unwrap();
+}
+
+/// A later release may allow shorter names than the one that accepted an entry.
+#[tokio::test]
+async fn a_committed_name_that_is_now_invalid_is_still_applied() {
+    let data = directory();
+    let store = open(data.path());
+    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    apply(&mut machine, 1, vec![old_registration()]).await;
+    machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    let (_, kept) = current(&store);
+    let Answer::Entries { entries, .. } = kept.table.query(&Query::Names { page: Page::default() }) else { panic!() };
+    assert!(matches!(&entries[0].holder, Holder::Owner(name, _) if name.as_str() == "old\nname"), "{entries:?}");
+}
+
+/// Other nodes may be able to apply the entry. A snapshot without it must not pass for theirs.
+#[tokio::test]
+async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
+    let data = directory();
+    let store = open(data.path());
+    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let unreadable = Proposal::from_bytes(vec![9].into());
+    apply(&mut machine, 0, vec![registration("a")]).await;
+    assert_eq!(view.failure(), None);
+    apply(&mut machine, 1, vec![registration("b"), unreadable, registration("c")]).await;
+    apply(&mut machine, 4, vec![registration("d")]).await;
+    assert!(view.failure().unwrap().starts_with("log entry 2 cannot be applied: "), "{:?}", view.failure());
+    let seen = view.now().clone();
+    assert_eq!((seen.table.revision(), seen.applied), (1, Some(LogId::new_term_index(1, 0))));
+    machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    let (last, kept) = current(&store);
+    assert_eq!((last, kept.table), (seen.applied, seen.table.clone()));
+}
+
+/// openraft asks for the current snapshot between two entries that it applies.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
+    let data = directory();
+    let ((arrived, arrivals), (go, gate)) = (channel(), channel());
+    // The first sync belongs to the opening.
+    go.send(()).unwrap();
+    let store = SnapshotStore::open(&test_world(), data.path(), false, Box::new(Gate { arrived, go: gate })).unwrap();
+    arrivals.recv().unwrap();
+    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let building = thread::spawn(move || store.build(&meta(5), &content(10)).map(drop));
+    arrivals.recv().unwrap();
+    let asking = tokio::spawn(async move { machine.get_current_snapshot().await.map(|found| found.is_some()) });
+    let named = tokio::time::timeout(SOON, asking).await;
+    drop(go);
+    building.join().unwrap().unwrap();
+    assert!(!named.expect("the answer waits for the disk").unwrap().unwrap());
+}
+
+/// A sled batch waits for all readers in the process, and blocks every other database meanwhile.
+/// The log once stalled while an old snapshot was deleted.
+#[tokio::test]
+async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() {
+    if !in_own_process("raft::tests::snapshots::old_snapshots_and_entries_are_deleted_while_another_database_is_read") {
+        return;
+    }
+    let data = directory();
+    let (mut log, _closed) = storage::open(&data.path().join("raft")).unwrap();
+    for batch in 0..20 {
+        log.blocking_append(entries(1, batch * 200..batch * 200 + 200)).await.unwrap();
+    }
+    let store = open(&data.path().join("snap"));
+    store.build(&meta(5), &content(300)).unwrap();
+    let old = store.current();
+    store.build(&meta(9), &content(300)).unwrap();
+    drop(old);
+
+    let other = sled::Config::new().temporary(true).open().unwrap();
+    let ((begun, has_begun), (end, may_end)) = (channel(), channel::<()>());
+    let may_end = Mutex::new(may_end);
+    other.set_merge_operator(move |_: &[u8], _: Option<&[u8]>, _: &[u8]| {
+        begun.send(()).unwrap();
+        may_end.lock().unwrap().recv().unwrap();
+        None
+    });
+    let reading = thread::spawn(move || other.merge(b"key", b"value").map(drop));
+    has_begun.recv().unwrap();
+    let (deleted, is_deleted) = channel();
+    thread::spawn(move || deleted.send(store.delete_garbage()));
+    is_deleted.recv_timeout(SOON).expect("the snapshot waits for the reader").unwrap();
+    log.purge(LogId::new_term_index(1, 3_000)).await.unwrap();
+    let written = async {
+        // Only the journal has the entries at first. The vote goes to sled.
+        log.save_vote(&Vote::new(2, 1)).await.unwrap();
+        log.blocking_append(entries(1, 4_000..4_010)).await.unwrap();
+    };
+    tokio::time::timeout(SOON, written).await.expect("the log waits for the reader");
+    end.send(()).unwrap();
+    reading.join().unwrap().unwrap();
+}
+
+/// openraft notices only if the stored commit index is higher (openraft #2222).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_the_entries_between_its_snapshot_and_its_log_does_not_start() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.register(1, "n", "a").await.unwrap();
+    cluster.stop(1).await;
+    let data = cluster.data_dir(1);
+    for part in ["raft", "snap"] {
+        std::fs::remove_dir_all(data.join(part)).unwrap();
+    }
+    let mut log = storage::open(&data.join("raft")).unwrap();
+    let blank = |index| LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Blank);
+    log.0.blocking_append((0..20).map(blank)).await.unwrap();
+    log.0.purge(LogId::new_term_index(1, 9)).await.unwrap();
+    storage::close(log);
+    let store = open(&data.join("snap"));
+    store.build(&meta(4), &content(10)).unwrap();
+    close(store);
+
+    let (_guard, copy) = as_killed(&data);
+    let owner = DataOwner { cluster: "test".into(), node: 1 };
+    let unread = read_survivor(&copy, &owner).await.map(|_| ()).unwrap_err();
+    let unstarted = cluster.try_restart(1).await.unwrap_err();
+    for refused in [unread, unstarted].map(|e| e.to_string()) {
+        assert!(refused.contains("the snapshot ends before entry 5"), "{refused}");
+    }
+}

@@ -1,0 +1,557 @@
+//! The Raft log on disk: what openraft requires, what a crash leaves, and which damage is reported.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::type_config::TypeConfigExt;
+use openraft::{EntryPayload, StorageError};
+use tempfile::TempDir;
+use test_support::temporary;
+
+use crate::feed::Feed;
+use crate::raft::RaftStartError;
+use crate::raft::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase};
+use crate::raft::log::layout::{ChunkWriter, DATA_FORMAT, chunk_key};
+use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
+use crate::raft::snapshot::SnapshotStore;
+use crate::raft::state_machine::StateMachine;
+use crate::raft::types::{LogEntry, LogId, Proposal, TypeConfig, Vote};
+use crate::tests::clusters::test_world;
+use crate::world::disk::DiskFile;
+use crate::world::system_disk::SystemDisk;
+
+pub fn directory() -> TempDir {
+    temporary()
+}
+
+pub fn open_with(
+    path: &Path,
+    required: bool,
+    barrier: impl Barrier,
+) -> Result<(LogStore, CloseSignal), RaftStartError> {
+    LogStore::open(&test_world(), path, required, Box::new(barrier), LogLimits::default())
+}
+
+pub fn open(path: &Path) -> Result<(LogStore, CloseSignal), RaftStartError> {
+    open_with(path, false, Fdatasync)
+}
+
+pub fn close((store, closed): (LogStore, CloseSignal)) {
+    drop(store);
+    closed.wait(Duration::from_secs(10));
+}
+
+pub fn entry(term: u64, index: u64) -> LogEntry {
+    let bytes = format!("{term} {index} {}", "x".repeat(200)).into_bytes();
+    LogEntry::new(LogId::new_term_index(term, index), EntryPayload::Normal(Proposal::from_bytes(bytes.into())))
+}
+
+pub fn entries(term: u64, range: std::ops::Range<u64>) -> Vec<LogEntry> {
+    range.map(|index| entry(term, index)).collect()
+}
+
+pub async fn all(store: &mut LogStore) -> Vec<LogEntry> {
+    store.try_get_log_entries(..).await.unwrap()
+}
+
+/// Copies the directory as a kill would leave it now: with everything that the kernel has, and
+/// nothing that a proper stop would write.
+pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
+    let written =
+        || fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap()).max();
+    loop {
+        let (copy, before) = (directory(), written());
+        let to = copy.path().join("copy");
+        copy_all(path, &to);
+        // A purge may be under way, and a kill never leaves a mix of two points in time.
+        if written() == before {
+            return (copy, to);
+        }
+    }
+}
+
+fn copy_all(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let to = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_all(&entry.path(), &to);
+        } else {
+            fs::copy(entry.path(), to).unwrap();
+        }
+    }
+}
+
+struct Stores;
+
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Stores {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
+        let data = directory();
+        let (store, _) = open(&data.path().join("raft")).unwrap();
+        let snapshots =
+            SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
+        // openraft's suite applies entries that were never appended.
+        let (machine, _) = StateMachine::new(snapshots, None, Feed::new(1, 100), Arc::default());
+        Ok((data, store, machine))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openrafts_own_storage_suite_passes() {
+    Suite::test_all(Stores).await.unwrap();
+}
+
+/// A barrier that really syncs, and counts.
+struct Counting(Arc<AtomicU64>);
+
+impl Barrier for Counting {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        Fdatasync.sync(file)?;
+        self.0.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+}
+
+/// Checks that every acknowledged append, vote and truncation has at least one `fdatasync` before
+/// its acknowledgement.
+async fn every_acknowledgement_is_paid_for(barrier: impl Barrier, syncs: Arc<AtomicU64>) -> Result<(), String> {
+    let data = directory();
+    let mut store = open_with(data.path(), false, barrier).unwrap();
+    let paid = |before: u64, what: &str| match syncs.load(Ordering::SeqCst) > before {
+        true => Ok(()),
+        false => Err(format!("{what} was acknowledged without fdatasync")),
+    };
+    for index in 0..20 {
+        let before = syncs.load(Ordering::SeqCst);
+        store.0.blocking_append([entry(1, index)]).await.unwrap();
+        paid(before, "an append")?;
+        let before = syncs.load(Ordering::SeqCst);
+        store.0.save_vote(&Vote::new(index, 1)).await.unwrap();
+        paid(before, "a vote")?;
+    }
+    let before = syncs.load(Ordering::SeqCst);
+    store.0.truncate_after(Some(LogId::new_term_index(1, 10))).await.unwrap();
+    paid(before, "a truncation")
+}
+
+#[tokio::test]
+async fn nothing_is_acknowledged_before_it_is_synced() {
+    let syncs = Arc::new(AtomicU64::new(0));
+    every_acknowledgement_is_paid_for(Counting(syncs.clone()), syncs).await.unwrap();
+}
+
+/// A barrier that does nothing, so that only sled's own flush is left.
+struct LostFsync;
+
+impl Barrier for LostFsync {
+    fn sync(&mut self, _: &dyn DiskFile) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_store_that_never_syncs_is_found_out() {
+    let verdict = every_acknowledgement_is_paid_for(LostFsync, Arc::default()).await;
+    assert_eq!(verdict, Err("an append was acknowledged without fdatasync".into()));
+}
+
+/// A barrier whose syncs wait until they are let through.
+pub struct Gate {
+    pub arrived: Sender<()>,
+    pub go: Receiver<()>,
+}
+
+impl Barrier for Gate {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        let _ = self.arrived.send(());
+        let _ = self.go.recv();
+        Fdatasync.sync(file)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn appends_wait_for_the_sync_that_began_after_them_and_are_confirmed_in_order() {
+    let data = directory();
+    let ((arrived, arrivals), (go, gate)) = (channel(), channel());
+    go.send(()).unwrap();
+    go.send(()).unwrap();
+    // Two syncs belong to the opening.
+    let mut store = open_with(data.path(), false, Gate { arrived, go: gate }).unwrap();
+    arrivals.recv().unwrap();
+    arrivals.recv().unwrap();
+    let mut acknowledged = Vec::new();
+    for index in 0..3 {
+        let (flushed, when) = TypeConfig::oneshot();
+        store.0.append([entry(1, index)], IOFlushed::signal(flushed)).await.unwrap();
+        acknowledged.push(when);
+        if index == 0 {
+            // The first sync is under way before the other appends come, and must not acknowledge
+            // them.
+            arrivals.recv().unwrap();
+        }
+    }
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(acknowledged.iter_mut().all(|when| when.try_recv().is_err()), "acknowledged before any sync ended");
+    go.send(()).unwrap();
+    acknowledged.remove(0).await.unwrap().unwrap();
+    arrivals.recv().unwrap();
+    assert!(acknowledged.iter_mut().all(|when| when.try_recv().is_err()), "acknowledged by an older sync");
+    go.send(()).unwrap();
+    for when in acknowledged {
+        when.await.unwrap().unwrap();
+    }
+    // Lets the rest through.
+    (0..100).for_each(|_| go.send(()).unwrap_or_default());
+}
+
+/// A barrier that fails on request.
+struct Failing(Arc<Mutex<bool>>);
+
+impl Barrier for Failing {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        if *self.0.lock().unwrap() { Err(io::Error::other("the disk is gone")) } else { Fdatasync.sync(file) }
+    }
+}
+
+#[tokio::test]
+async fn a_failed_sync_is_reported_once_and_is_final() {
+    let data = directory();
+    let (fails, errors) = (Arc::new(Mutex::new(false)), Arc::new(Mutex::new(Vec::new())));
+    let fatal = errors.clone();
+    let world = test_world().on_fatal(move |line| fatal.lock().unwrap().push(line.to_owned()));
+    let barrier = Box::new(Failing(fails.clone()));
+    let (mut store, _closed) = LogStore::open(&world, data.path(), false, barrier, LogLimits::default()).unwrap();
+    store.blocking_append([entry(1, 0)]).await.unwrap();
+    *fails.lock().unwrap() = true;
+    assert!(store.blocking_append([entry(1, 1)]).await.is_err());
+    // A later sync that succeeds says nothing about the lost data.
+    *fails.lock().unwrap() = false;
+    assert!(store.blocking_append([entry(1, 2)]).await.is_err());
+    assert!(store.save_vote(&Vote::new(2, 1)).await.is_err());
+    let errors = errors.lock().unwrap();
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].contains("the disk is gone"), "{errors:?}");
+}
+
+#[tokio::test]
+async fn a_kill_keeps_everything_acknowledged() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap();
+    let mut expected = Vec::new();
+    for batch in 0..30u64 {
+        let more = entries(1, batch * 40..batch * 40 + 40);
+        store.0.blocking_append(more.clone()).await.unwrap();
+        expected.extend(more);
+        store.0.save_vote(&Vote::new_committed(batch, 3)).await.unwrap();
+        if batch % 10 == 9 {
+            let (_guard, killed) = as_killed(data.path());
+            let mut again = open_with(&killed, true, Fdatasync).unwrap();
+            assert_eq!(all(&mut again.0).await, expected);
+            assert_eq!(again.0.read_vote().await.unwrap(), Some(Vote::new_committed(batch, 3)));
+            close(again);
+        }
+    }
+}
+
+#[tokio::test]
+async fn truncation_and_purge_outlive_a_kill() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    for batch in 0..20 {
+        store.blocking_append(entries(1, batch * 10..batch * 10 + 10)).await.unwrap();
+    }
+    store.purge(LogId::new_term_index(1, 44)).await.unwrap();
+    // In the middle of a chunk.
+    store.truncate_after(Some(LogId::new_term_index(1, 152))).await.unwrap();
+    store.blocking_append(entries(2, 153..160)).await.unwrap();
+    let expected = [entries(1, 45..153), entries(2, 153..160)].concat();
+    assert_eq!(all(&mut store).await, expected);
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
+    assert_eq!(all(&mut again).await, expected);
+    assert_eq!(again.get_log_state().await.unwrap().last_purged_log_id, Some(LogId::new_term_index(1, 44)));
+}
+
+#[tokio::test]
+async fn a_purge_beyond_the_end_makes_room_for_what_follows_a_snapshot() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    store.blocking_append(entries(1, 0..10)).await.unwrap();
+    store.purge(LogId::new_term_index(3, 99)).await.unwrap();
+    store.blocking_append(entries(3, 100..105)).await.unwrap();
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
+    assert_eq!(all(&mut again).await, entries(3, 100..105));
+}
+
+#[tokio::test]
+async fn a_log_longer_than_its_mirror_is_read_whole() {
+    let data = directory();
+    let mirror_bytes_max = 64 * 1024;
+    let (mut store, _closed) = LogStore::open(
+        &test_world(),
+        data.path(),
+        false,
+        Box::new(Fdatasync),
+        LogLimits { cache_bytes: mirror_bytes_max, ..LogLimits::default() },
+    )
+    .unwrap();
+    let mut committed = None;
+    for batch in 0..50 {
+        store.blocking_append(entries(1, batch * 40..batch * 40 + 40)).await.unwrap();
+        store.save_committed(committed).await.unwrap();
+        committed = Some(LogId::new_term_index(1, batch * 40 + 39));
+    }
+    assert_eq!(all(&mut store).await, entries(1, 0..2000));
+    assert_eq!(store.try_get_log_entries(1995..2000).await.unwrap(), entries(1, 1995..2000));
+    let some = store.limited_get_log_entries(7, 2000).await.unwrap();
+    assert!(!some.is_empty());
+    assert_eq!(some, entries(1, 7..7 + some.len() as u64));
+}
+
+#[tokio::test]
+async fn an_idle_log_notes_how_far_it_is_committed() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    store.blocking_append(entries(1, 0..10)).await.unwrap();
+    store.save_committed(Some(LogId::new_term_index(1, 9))).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let (_guard, killed) = as_killed(data.path());
+    let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
+    assert_eq!(again.read_committed().await.unwrap(), Some(LogId::new_term_index(1, 9)));
+    assert_eq!(again.recovery(), None);
+}
+
+/// Entries without their beginning would be applied, or sent to a peer, as if nothing had been
+/// before them.
+#[tokio::test]
+async fn a_read_that_begins_before_the_log_has_no_hole_in_it() {
+    let data = directory();
+    // So small that older entries are read from the disk.
+    let (mut store, _closed) = LogStore::open(
+        &test_world(),
+        data.path(),
+        false,
+        Box::new(Fdatasync),
+        LogLimits { cache_bytes: 1_000, ..LogLimits::default() },
+    )
+    .unwrap();
+    store.save_committed(Some(LogId::new_term_index(1, 39))).await.unwrap();
+    for at in 0..4 {
+        store.blocking_append(entries(1, at * 10..at * 10 + 10)).await.unwrap();
+    }
+    store.purge(LogId::new_term_index(1, 14)).await.unwrap();
+    assert_eq!(store.limited_get_log_entries(14, 20).await.unwrap(), []);
+    assert_eq!(store.limited_get_log_entries(15, 20).await.unwrap(), entries(1, 15..20));
+    for (range, whole) in [(15..18, true), (14..18, false), (3..9, false), (38..40, true)] {
+        let read = store.entries_stream(range.clone()).await.collect::<Vec<_>>().await;
+        assert_eq!(read.iter().all(Result::is_ok), whole, "{range:?}");
+        assert_eq!(read.len(), if whole { range.count() } else { 1 });
+    }
+}
+
+#[tokio::test]
+async fn an_uncommitted_tail_needs_recovery_unless_it_is_truncated() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
+    close(store);
+    let mut again = open_with(data.path(), true, Fdatasync).unwrap().0;
+    assert_eq!(again.recovery(), Some(9));
+    again.truncate_after(Some(LogId::new_term_index(1, 6))).await.unwrap();
+    assert_eq!(again.recovery(), Some(6));
+}
+
+#[tokio::test]
+async fn t9_committed_entries_are_never_truncated() {
+    let data = directory();
+    let (mut store, _closed) = open(data.path()).unwrap();
+    store.blocking_append(entries(1, 0..10)).await.unwrap();
+    store.save_committed(Some(LogId::new_term_index(1, 6))).await.unwrap();
+    let refused = store.truncate_after(Some(LogId::new_term_index(1, 5))).await.unwrap_err();
+    assert!(refused.to_string().contains("the leader lacks committed entries"), "{refused}");
+    store.truncate_after(Some(LogId::new_term_index(1, 6))).await.unwrap();
+    assert_eq!(all(&mut store).await, entries(1, 0..7));
+}
+
+#[tokio::test]
+async fn leftovers_of_a_kill_during_opening_are_removed() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
+    close(store);
+    // sled itself cannot open this: it takes the file for its newest index.
+    fs::write(data.path().join("snap.00000000FFFFFFFF.generating"), b"cut short").unwrap();
+    let mut again = open_with(data.path(), true, Fdatasync).unwrap().0;
+    assert_eq!(all(&mut again).await, entries(1, 0..10));
+}
+
+/// sled writes its settings and their checksum with two calls, and does not sync them.
+#[tokio::test]
+async fn settings_that_a_crash_has_left_incomplete_are_written_again() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
+    close(store);
+    let path = data.path().join("conf");
+    let complete = fs::read(&path).unwrap();
+    let (text, checksum) = complete.split_at(complete.len() - 4);
+    for incomplete in [text.to_vec(), vec![0; text.len()], [&vec![0; text.len()], checksum].concat()] {
+        fs::write(&path, incomplete).unwrap();
+        let mut again = open_with(data.path(), true, Fdatasync).unwrap();
+        assert_eq!(all(&mut again.0).await, entries(1, 0..10));
+        close(again);
+        assert_eq!(fs::read(&path).unwrap(), complete);
+    }
+}
+
+#[tokio::test]
+async fn a_torn_sled_index_is_rebuilt() {
+    let data = directory();
+    for term in 1..4 {
+        let store = open(data.path()).unwrap();
+        store.0.clone().blocking_append(entries(term, term * 10 - 10..term * 10)).await.unwrap();
+        close(store);
+    }
+    let snap = fs::read_dir(data.path()).unwrap().map(|entry| entry.unwrap().path());
+    let snaps =
+        snap.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("snap.")).collect::<Vec<_>>();
+    assert!(!snaps.is_empty());
+    for snap in snaps {
+        let len = fs::metadata(&snap).unwrap().len();
+        OpenOptions::new().write(true).open(&snap).unwrap().set_len(len / 2).unwrap();
+    }
+    let mut again = open_with(data.path(), true, Fdatasync).unwrap().0;
+    assert_eq!(all(&mut again).await.len(), 30);
+}
+
+pub fn refusal(result: Result<(LogStore, CloseSignal), RaftStartError>) -> String {
+    let line = match result {
+        Ok(_) => panic!("it was opened"),
+        Err(e) => e.to_string(),
+    };
+    assert!(!line.contains('\n') && line.contains("nothing was changed"), "{line}");
+    line
+}
+
+fn write_raw(path: &Path, first: u64, bytes: Vec<u8>) {
+    let mut disk = SledDatabase::open(&SystemDisk, path, Box::new(Fdatasync)).unwrap();
+    disk.insert(&chunk_key(first), bytes).unwrap();
+    disk.commit().unwrap();
+}
+
+fn chunk(range: std::ops::Range<u64>) -> Vec<u8> {
+    let mut writer = ChunkWriter::default();
+    entries(1, range).iter().for_each(|entry| assert!(writer.push(entry).is_none()));
+    writer.finish().unwrap().1
+}
+
+#[tokio::test]
+async fn a_flipped_bit_and_a_hole_are_refused_with_one_line() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
+    close(store);
+    write_raw(data.path(), 12, chunk(12..14));
+    let line = refusal(open(data.path()));
+    assert!(line.contains("entry 10 is missing"), "{line}");
+    let mut flipped = chunk(10..14);
+    flipped[60] ^= 4;
+    write_raw(data.path(), 10, flipped);
+    let line = refusal(open(data.path()));
+    assert!(line.contains("entry 10 on does not match its checksum"), "{line}");
+    // The data is left unchanged, so that it can be repaired.
+    write_raw(data.path(), 10, chunk(10..12));
+    assert_eq!(all(&mut open(data.path()).unwrap().0).await, entries(1, 0..14));
+}
+
+#[tokio::test]
+async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
+    const SEGMENT_LEN: usize = 1 << 20;
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    for batch in 0..40 {
+        store.0.clone().blocking_append(entries(1, batch * 200..batch * 200 + 200)).await.unwrap();
+    }
+    // The journal can hold half of this log, and would repair the damage. A truncation begins a new
+    // journal, and the next entry overwrites the old one.
+    store.0.clone().truncate_after(Some(LogId::new_term_index(1, 7_998))).await.unwrap();
+    store.0.clone().blocking_append([entry(1, 7_999)]).await.unwrap();
+    close(store);
+    let whole = fs::read(data.path().join("db")).unwrap();
+    let tear = |name: &str, tear: &dyn Fn(&mut File)| {
+        let (guard, torn) = as_killed(data.path());
+        tear(&mut OpenOptions::new().write(true).open(torn.join("db")).unwrap());
+        let before = fs::read(torn.join("db")).unwrap();
+        let line = match open_with(&torn, true, Fdatasync) {
+            Ok((store, _)) => panic!("{name}: opened with a log up to {:?}", store.recovery()),
+            Err(e) => e.to_string(),
+        };
+        assert!(!line.contains('\n') && line.contains("nothing was changed"), "{name}: {line}");
+        assert!(before == fs::read(torn.join("db")).unwrap(), "{name}: the file was changed");
+        drop(guard);
+    };
+    let len = whole.len() as u64;
+    tear("half is gone", &|file| file.set_len(len / 2).unwrap());
+    tear("all is gone", &|file| file.set_len(0).unwrap());
+
+    // Which segments of the file are still in use depends on the timing of sled's threads. Damage
+    // to a segment that sled has freed is harmless, so the log may be opened if it is complete.
+    for (name, offset, byte) in [("the first page is gone", 0, 0), ("noise in the middle", 500_000, 0xa5)] {
+        let places = Vec::from_iter((offset..len).step_by(SEGMENT_LEN));
+        let damage = |file: &mut File, place: u64| {
+            file.seek(SeekFrom::Start(place)).unwrap();
+            file.write_all(&[byte; 4096]).unwrap();
+        };
+        tear(name, &|file| places.iter().for_each(|place| damage(file, *place)));
+        for &place in &places {
+            let (_guard, torn) = as_killed(data.path());
+            damage(&mut OpenOptions::new().write(true).open(torn.join("db")).unwrap(), place);
+            match open_with(&torn, true, Fdatasync) {
+                Ok(mut store) => {
+                    println!("the damage at {place} of {len} bytes was not rejected");
+                    assert!(all(&mut store.0).await == entries(1, 0..8_000), "{name}, at {place}: entries are lost");
+                    close(store);
+                }
+                rejected => drop(refusal(rejected)),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_directory_of_another_node_cluster_or_version_is_refused_with_advice() {
+    let data = directory();
+    let owner = DataOwner { cluster: "blue".into(), node: 1 };
+    assert!(!owner.check(&SystemDisk, data.path()).unwrap());
+    owner.claim(&SystemDisk, data.path()).unwrap();
+    assert!(owner.check(&SystemDisk, data.path()).unwrap());
+    let line = |owner: DataOwner| owner.check(&SystemDisk, data.path()).unwrap_err().to_string();
+    let other = line(DataOwner { cluster: "blue".into(), node: 2 });
+    assert!(other.contains("belongs to node 1, not to node 2"), "{other}");
+    let other = line(DataOwner { cluster: "green".into(), node: 1 });
+    assert!(other.contains("belongs to the cluster \"blue\""), "{other}");
+    let file = data.path().join("cp.owner");
+    let text = fs::read_to_string(&file).unwrap().replace(&format!("format {DATA_FORMAT}"), "format 0");
+    fs::write(&file, text).unwrap();
+    let other = line(owner);
+    assert!(other.contains(&format!("is of format 0, this program reads format {DATA_FORMAT}")), "{other}");
+}
+
+#[test]
+fn a_directory_in_use_is_refused() {
+    let data = directory();
+    let _open = open(data.path()).unwrap();
+    let line = open(data.path()).map(|_| ()).unwrap_err().to_string();
+    assert!(line.contains("is in use by another process"), "{line}");
+}

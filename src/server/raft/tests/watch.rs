@@ -1,0 +1,199 @@
+//! One watcher of `cp` with a history of its own: which messages it gets, in which order, and how
+//! it learns that it has missed something.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use quorate_api::{
+    Change, ChangeSet, Entry, Filter, Holder, Meta, Position, Revision, Token, UnixMillis, WatchEvent, WatchMessage,
+};
+use tokio::sync::watch;
+
+use crate::feed::Feed;
+use crate::raft::leadership::LeaderStatus;
+use crate::raft::table::Table;
+use crate::raft::watch::{RaftWatch, WatchSource};
+use crate::registry::{WatchFailure, WatchStream};
+
+const CLUSTER: u32 = 7;
+const LONG: Duration = Duration::from_secs(3600);
+
+fn event(revision: u64, name: &str) -> ChangeSet {
+    let entry = Entry {
+        holder: Holder::Owner(name.parse().unwrap(), "o".parse().unwrap()),
+        meta: Meta::empty(),
+        lease: None,
+        token: Token::Cp(revision),
+        revision: Revision::Cp(revision),
+        node: 1,
+        since: UnixMillis(0),
+        hidden: false,
+    };
+    let changes = vec![Change::Registered { entry, previous: None }];
+    ChangeSet { revision: Revision::Cp(revision), changes }
+}
+
+/// Revisions 1.. with a history of `kept`, and the leader status, which stops the node when it is
+/// dropped.
+fn node(revisions: u64, kept: usize) -> (WatchSource, watch::Sender<LeaderStatus>) {
+    let feed = Feed::new(1, kept);
+    let (leader_status, seen) = watch::channel(LeaderStatus { has_quorum: true, ..LeaderStatus::default() });
+    let watches = WatchSource { cluster: CLUSTER, feed, leader_status: seen, progress_period: LONG };
+    publish(&watches, 1..=revisions);
+    (watches, leader_status)
+}
+
+fn publish(watches: &WatchSource, revisions: std::ops::RangeInclusive<u64>) {
+    watches.feed.append(revisions.map(|revision| event(revision, if revision % 10 == 0 { "ten" } else { "other" })));
+    watches.feed.publish();
+}
+
+fn at(revision: u64) -> Option<Position> {
+    Some(Position { revision: Revision::Cp(revision), cluster: Some(CLUSTER) })
+}
+
+fn tens() -> Filter {
+    Filter { names: vec!["ten".parse().unwrap()], ..Filter::default() }
+}
+
+/// Resumes after that position. The first message names the position.
+async fn after(watches: &WatchSource, position: u64, filter: Filter) -> RaftWatch {
+    let mut watch = watches.after(position, filter).unwrap();
+    let progress = WatchEvent::Progress { quorum: Some(true) };
+    assert_eq!(watch.next().await, Some(WatchMessage { event: progress, position: at(position) }));
+    watch
+}
+
+fn is_pending(watch: &mut RaftWatch) -> bool {
+    watch.next().now_or_never().is_none()
+}
+
+async fn revisions(watch: &mut RaftWatch, count: usize) -> Vec<u64> {
+    let mut all = Vec::new();
+    while all.len() < count {
+        let message = watch.next().await.unwrap();
+        let WatchEvent::Change(event) = message.event else { panic!("{message:?}") };
+        let &Revision::Cp(revision) = &event.revision else { panic!("{event:?}") };
+        assert_eq!(message.position, at(revision));
+        all.push(revision);
+    }
+    all
+}
+
+#[tokio::test]
+async fn every_revision_after_the_position_is_sent_once_and_in_order() {
+    let (watches, _leader_status) = node(1000, 5000);
+    let mut watch = after(&watches, 300, Filter::default()).await;
+    assert_eq!(revisions(&mut watch, 700).await, (301..=1000).collect::<Vec<_>>());
+    assert!(is_pending(&mut watch));
+    publish(&watches, 1001..=1001);
+    assert_eq!(revisions(&mut watch, 1).await, [1001]);
+}
+
+#[tokio::test]
+async fn a_position_advances_without_matching_events() {
+    let (watches, _leader_status) = node(1005, 5000);
+    let watches = WatchSource { progress_period: Duration::from_millis(20), ..watches };
+    let mut watch = watches.after(1000, tens()).unwrap();
+    loop {
+        let message = watch.next().await.unwrap();
+        assert_eq!(message.event, WatchEvent::Progress { quorum: Some(true) });
+        if message.position == at(1005) {
+            break;
+        }
+    }
+    publish(&watches, 1006..=1012);
+    loop {
+        let message = watch.next().await.unwrap();
+        if let WatchEvent::Change(event) = message.event {
+            assert_eq!(event.revision, Revision::Cp(1010));
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_long_run_of_filtered_events_is_skipped_completely() {
+    let (watches, _leader_status) = node(9_999, 20_000);
+    let last = Filter { names: vec!["last".parse().unwrap()], ..Filter::default() };
+    let mut watch = after(&watches, 0, last).await;
+    watches.feed.append([event(10_000, "last")]);
+    watches.feed.publish();
+    assert_eq!(revisions(&mut watch, 1).await, [10_000]);
+}
+
+#[tokio::test]
+async fn a_reader_that_falls_too_far_behind_gets_only_an_overflow() {
+    let (watches, _leader_status) = node(100, 50);
+    let mut watch = after(&watches, 60, Filter::default()).await;
+    assert_eq!(revisions(&mut watch, 1).await, [61]);
+    publish(&watches, 101..=300);
+    // The events that it had taken are still in order. The next one is gone.
+    let rest = 62..=100;
+    assert_eq!(revisions(&mut watch, rest.clone().count()).await, rest.collect::<Vec<_>>());
+    let message = watch.next().await.unwrap();
+    assert_eq!(message, WatchMessage { event: WatchEvent::Overflow, position: None });
+    assert_eq!(watch.next().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_changes() {
+    let (watches, _leader_status) = node(0, 1);
+    let watches = WatchSource { feed: Feed::of_events(usize::MAX, usize::MAX), ..watches };
+    let mut watch = after(&watches, 0, Filter::default()).await;
+    assert!(is_pending(&mut watch));
+    publish(&watches, 1..=2_500);
+    tokio::time::advance(Duration::from_secs(2)).await;
+    publish(&watches, 2_501..=5_000);
+
+    assert_eq!(watch.next().await, Some(WatchMessage { event: WatchEvent::Resync, position: at(5_000) }));
+    publish(&watches, 5_001..=5_001);
+    assert_eq!(revisions(&mut watch, 1).await, [5_001]);
+}
+
+#[tokio::test]
+async fn a_position_that_is_gone_is_refused_or_reported() {
+    let (watches, _leader_status) = node(100, 50);
+    assert_eq!(watches.after(49, tens()).err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
+    assert!(watches.after(50, tens()).is_ok());
+    let mut watch = watches.resume(10, Filter::default());
+    let message = watch.next().await.unwrap();
+    assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: at(100) });
+    publish(&watches, 101..=101);
+    assert_eq!(revisions(&mut watch, 1).await, [101]);
+}
+
+#[tokio::test]
+async fn a_state_that_was_replaced_is_reported_and_followed() {
+    let (watches, _leader_status) = node(100, 50);
+    let mut behind = after(&watches, 80, Filter::default()).await;
+    watches.feed.restart(501);
+    let message = behind.next().await.unwrap();
+    assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: at(500) });
+    publish(&watches, 501..=502);
+    assert_eq!(revisions(&mut behind, 2).await, [501, 502]);
+}
+
+#[tokio::test]
+async fn unpublished_events_are_not_sent() {
+    let (watches, _leader_status) = node(1, 50);
+    let mut watch = after(&watches, 1, Filter::default()).await;
+    watches.feed.append([event(2, "early")]);
+    assert!(is_pending(&mut watch));
+    watches.feed.publish();
+    assert_eq!(revisions(&mut watch, 1).await, [2]);
+}
+
+#[tokio::test]
+async fn a_stalled_node_says_so_and_a_stopped_one_ends_the_watch() {
+    let (watches, leader_status) = node(1, 50);
+    let mut watch = watches.from_state(Table::default(), Filter::default(), false);
+    let received = watch.next().await.unwrap().event;
+    assert_eq!(received, WatchEvent::Progress { quorum: Some(true) });
+    leader_status.send_replace(LeaderStatus { has_quorum: false, is_stalled: true, stalls: 1 });
+    assert_eq!(watch.next().await.unwrap().event, WatchEvent::Stalled);
+    drop(leader_status);
+    // Revision 1 is still sent.
+    assert!(matches!(watch.next().await.unwrap().event, WatchEvent::Change(_)));
+    assert_eq!(watch.next().await, None);
+}

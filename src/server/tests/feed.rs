@@ -1,0 +1,246 @@
+//! The history of events: bounded by bytes, and readers wake only for events that they want.
+
+use std::future::Future;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use quorate_api::{Change, ChangeSet, Entry, Filter, Holder, Meta, Revision, Token, UnixMillis};
+use tokio::time::advance;
+
+use crate::feed::{Feed, FollowError, Gone, Reader};
+use crate::registry::WatchItem;
+
+fn about(holder: Holder, meta: Meta) -> ChangeSet {
+    let entry = Entry {
+        holder,
+        meta,
+        lease: None,
+        token: Token::Cp(1),
+        revision: Revision::Cp(1),
+        node: 1,
+        since: UnixMillis(0),
+        hidden: false,
+    };
+    ChangeSet { revision: Revision::Cp(1), changes: vec![Change::Joined { entry }] }
+}
+
+fn name(name: &str) -> ChangeSet {
+    about(Holder::Owner(name.parse().unwrap(), "o".parse().unwrap()), Meta::empty())
+}
+
+fn group(group: &str) -> ChangeSet {
+    about(Holder::Member(group.parse().unwrap(), "m".parse().unwrap()), Meta::empty())
+}
+
+fn publish(feed: &Feed<ChangeSet>, event: ChangeSet) {
+    feed.append([event]);
+    feed.publish();
+}
+
+/// Returns whether the reader was woken, and resets that.
+fn is_woken(reader: &mut Reader) -> bool {
+    pin!(reader.changed()).poll(&mut Context::from_waker(Waker::noop())) == Poll::Ready(())
+}
+
+#[tokio::test]
+async fn a_reader_is_woken_only_by_events_that_it_wants() {
+    let feed = Feed::of_events(100, usize::MAX);
+    let filters = [
+        Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() },
+        Filter { name_prefixes: vec!["qu".into(), "x".into()], ..Filter::default() },
+        Filter { groups: vec!["quiet".parse().unwrap()], ..Filter::default() },
+        Filter { group_prefixes: vec!["quiet".into()], ..Filter::default() },
+        Filter::default(),
+    ];
+    let mut readers = filters.map(|filter| feed.reader(&filter));
+    let mut woken = async |event| {
+        publish(&feed, event);
+        let woken = readers.each_mut().map(is_woken);
+        readers.iter_mut().for_each(|reader| drop(reader.read(10)));
+        // A reader wakes at most once in 5 ms.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        woken
+    };
+    assert_eq!(woken(name("busy")).await, [false, false, false, false, true]);
+    assert_eq!(woken(name("quiet")).await, [true, true, false, false, true]);
+    assert_eq!(woken(name("quiet-2")).await, [false, true, false, false, true]);
+    assert_eq!(woken(group("quiet")).await, [false, false, true, true, true]);
+    assert_eq!(woken(group("quiet-2")).await, [false, false, false, true, true]);
+    assert_eq!(woken(group("qu")).await, [false, false, false, false, true]);
+}
+
+#[tokio::test]
+async fn dropping_unwanted_events_does_not_overflow_a_reader() {
+    let feed = Feed::of_events(100, usize::MAX);
+    let mut reader = feed.reader(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
+    (0..1_000).for_each(|at| publish(&feed, name(&format!("busy-{at}"))));
+    assert!(!is_woken(&mut reader));
+    assert_eq!(reader.read(10), Ok(Vec::new()));
+    assert_eq!(reader.next(), 1_001, "the reader has missed nothing");
+    publish(&feed, name("quiet"));
+    publish(&feed, name("busy"));
+    assert_eq!(reader.read(10).unwrap().len(), 2);
+    // A wanted event that is not read in time is gone.
+    publish(&feed, name("quiet"));
+    (0..1_000).for_each(|at| publish(&feed, name(&format!("busy-{at}"))));
+    assert_eq!(reader.read(10), Err(Gone { first: 1_904, replaced: false }));
+}
+
+#[tokio::test]
+async fn a_reader_notices_older_events_and_a_restart() {
+    let feed = Feed::of_events(100, usize::MAX);
+    (0..10).for_each(|at| publish(&feed, name(&format!("n{at}"))));
+    let mut reader = feed.reader(&Filter { names: vec!["n4".parse().unwrap()], ..Filter::default() });
+    reader.seek(3);
+    assert_eq!(reader.read(100).unwrap().len(), 8, "the filter was not checked against older events");
+    feed.append([name("n4")]);
+    assert_eq!(reader.read(100), Ok(Vec::new()), "not published yet");
+    feed.publish();
+    assert_eq!(reader.read(100).unwrap().len(), 1);
+    feed.restart(50);
+    assert!(is_woken(&mut reader));
+    assert_eq!(reader.read(100), Err(Gone { first: 50, replaced: true }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_crowd_gets_a_lone_event_at_once_and_further_ones_together() {
+    let feed = Feed::of_events(100, usize::MAX);
+    let watch = |name: &str| feed.reader(&Filter { names: vec![name.parse().unwrap()], ..Filter::default() });
+    let (mut crowd, mut alone) = ((0..1_000).map(|_| watch("popular")).collect::<Vec<_>>(), watch("other"));
+    for (reader, key, pause_ms) in [(&mut crowd[0], "popular", 50), (&mut alone, "other", 5)] {
+        publish(&feed, name(key));
+        assert!(is_woken(reader));
+        assert_eq!(reader.read(100).unwrap().len(), 1);
+        let began = tokio::time::Instant::now();
+        (0..3).for_each(|_| publish(&feed, name(key)));
+        reader.changed().await;
+        assert_eq!((began.elapsed().as_millis(), reader.read(100).unwrap().len()), (pause_ms, 3));
+    }
+}
+
+#[test]
+fn a_history_of_large_metas_is_short() {
+    let feed = Feed::of_events(usize::MAX, 30 << 20);
+    let meta = |at: usize| format!("{{\"k\":\"{at:016000}\"}}").parse::<Meta>().unwrap();
+    let holder = Holder::Owner("n".parse().unwrap(), "o".parse().unwrap());
+    let large = about(holder, meta(1));
+    for _ in 0..40_000 {
+        feed.append([large.clone()]);
+    }
+    let (first, next) = feed.bounds();
+    assert!((next - first) * 16_000 < 30 << 20, "{} events of 16 KB", next - first);
+}
+
+/// Returns the bytes of all unread events.
+fn encode_all(reader: &mut Reader) -> Vec<bytes::Bytes> {
+    let mut all = Vec::new();
+    while let Some(event) = reader.follow(1).unwrap().pop() {
+        let item = reader.select(&event, || Revision::Cp(event.number).into());
+        let Some(WatchItem::Shared(shared)) = item else { panic!("{item:?}") };
+        all.push(shared.bytes.clone());
+    }
+    all
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_an_event_is_encoded_once_however_far_apart_its_readers_are() {
+    let (feed, mut first) = followed(&Filter::default());
+    let mut second = feed.reader(&Filter { name_prefixes: vec!["b".into()], ..Filter::default() });
+    publish_many(&feed, 2_000);
+    let unencoded_weight = feed.weight();
+
+    let sent = encode_all(&mut first);
+    assert!(sent[1_999].starts_with(b"event: change\nid: 2000\n"));
+    let encoded_weight = feed.weight();
+    assert!(encoded_weight >= unencoded_weight + sent.concat().len());
+
+    assert!(encode_all(&mut second).iter().map(|bytes| bytes.as_ptr()).eq(sent.iter().map(|bytes| bytes.as_ptr())));
+    assert_eq!(feed.weight(), encoded_weight);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m1_encoded_events_stay_within_the_share_of_the_history() {
+    let feed = Feed::of_events(usize::MAX, 100_000);
+    publish_many(&feed, 1_000);
+    let (oldest, end) = feed.bounds();
+    let mut reader = feed.reader(&Filter::default());
+    reader.seek(oldest);
+
+    assert_eq!(encode_all(&mut reader).len() as u64, end - oldest);
+    assert!(feed.weight() <= 100_000 && feed.bounds().0 > oldest);
+}
+
+/// Returns an unlimited history, and a reader that has caught up with it.
+fn followed(filter: &Filter) -> (Feed<ChangeSet>, Reader) {
+    let feed = Feed::of_events(usize::MAX, usize::MAX);
+    let mut reader = feed.reader(filter);
+    assert_eq!(reader.follow(1), Ok(Vec::new()));
+    (feed, reader)
+}
+
+fn publish_many(feed: &Feed<ChangeSet>, count: usize) {
+    feed.append(vec![name("busy"); count]);
+    feed.publish();
+}
+
+/// Lets a tenth of a second pass for each round, in which so many events are written and read.
+async fn race(
+    reader: &mut Reader,
+    feed: &Feed<ChangeSet>,
+    rounds: usize,
+    written: usize,
+    read: usize,
+) -> Result<(), FollowError> {
+    for _ in 0..rounds {
+        publish_many(feed, written);
+        advance(Duration::from_millis(100)).await;
+        (0..read).try_for_each(|_| reader.follow(1).map(drop))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_reader_that_falls_a_second_behind_skips_its_backlog() {
+    let (feed, mut reader) = followed(&Filter::default());
+    assert_eq!(race(&mut reader, &feed, 10, 500, 50).await, Ok(()));
+    assert_eq!(race(&mut reader, &feed, 3, 500, 50).await, Err(FollowError::Resync));
+    reader.seek_to_end();
+    assert_eq!(race(&mut reader, &feed, 20, 500, 500).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
+    let (feed, mut reader) = followed(&Filter::default());
+    publish(&feed, ChangeSet { changes: vec![name("leased").changes.remove(0); 10_000], ..name("leased") });
+    publish_many(&feed, 1_000);
+    advance(Duration::from_secs(10)).await;
+    assert_eq!(race(&mut reader, &feed, 30, 1, 50).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_unwanted_events_are_no_backlog() {
+    let (feed, mut reader) = followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
+    publish(&feed, name("quiet"));
+    assert_eq!(race(&mut reader, &feed, 30, 500, 1).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_a_requested_history_is_delivered_however_slowly_it_is_read() {
+    let feed = Feed::of_events(usize::MAX, usize::MAX);
+    publish_many(&feed, 5_000);
+    let mut reader = feed.reader(&Filter::default());
+    reader.seek(1);
+    assert_eq!(race(&mut reader, &feed, 50, 100, 100).await, Ok(()));
+    assert_eq!(reader.next(), 5_001);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m4_the_lag_after_a_large_state_is_tolerated_unless_it_grows() {
+    let feed = Feed::of_events(usize::MAX, usize::MAX);
+    let mut reader = feed.reader(&Filter::default());
+    // The watcher reads the state for five seconds.
+    assert_eq!(race(&mut reader, &feed, 50, 200, 0).await, Ok(()));
+    assert_eq!(race(&mut reader, &feed, 30, 200, 300).await, Ok(()));
+    assert_eq!(race(&mut reader, &feed, 15, 200, 1).await, Err(FollowError::Resync));
+}

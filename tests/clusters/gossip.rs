@@ -1,0 +1,264 @@
+//! Nodes of `ap` in one process, whose registries a test calls directly.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quorate_api::{
+    Action, Answer, Condition, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query, Refusal,
+    Reply, Token,
+};
+use quorate_server::World;
+use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
+use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
+use quorate_server::internals::world::Clock;
+use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
+use test_support::temporary;
+use tokio::time::Instant;
+
+use super::test_world;
+
+/// A watcher that lags by more events is disconnected.
+pub const WATCH_HISTORY: usize = 200;
+
+pub struct Node {
+    pub gossip: GossipNode,
+    pub links: Links,
+}
+
+pub struct Cluster {
+    pub nodes: BTreeMap<NodeId, Node>,
+    addrs: BTreeMap<NodeId, String>,
+    /// A simulated disk takes only the name of this directory.
+    pub directory: tempfile::TempDir,
+    flaws: GossipFlaws,
+    runs: u64,
+    world: World,
+    pub clock: Arc<JumpingClock>,
+}
+
+/// The machine's clocks, which a test can move forward.
+pub struct JumpingClock {
+    machine: Arc<dyn Clock>,
+    pub ahead_ms: AtomicU64,
+    pub suspended_ms: AtomicU64,
+}
+
+impl Clock for JumpingClock {
+    fn wall_ms(&self) -> u64 {
+        self.machine.wall_ms() + self.ahead_ms.load(Ordering::Relaxed)
+    }
+
+    fn boot_ms(&self) -> u64 {
+        self.machine.boot_ms() + self.suspended_ms.load(Ordering::Relaxed)
+    }
+}
+
+impl Cluster {
+    pub async fn start(nodes: u64, flaws: GossipFlaws) -> Self {
+        Self::start_in(test_world(), nodes, flaws).await
+    }
+
+    pub async fn start_in(mut world: World, nodes: u64, flaws: GossipFlaws) -> Self {
+        let clock = Arc::new(JumpingClock { machine: world.clock, ahead_ms: 0.into(), suspended_ms: 0.into() });
+        world.clock = clock.clone();
+        let directory = temporary();
+        let mut bound = Vec::new();
+        for node in 1..=nodes {
+            bound.push(bind(&world, node, node * 1000, "127.0.0.1:0").await);
+        }
+        let addrs = bound.iter().map(|links| (links.identity().node, links.local_addr().to_string())).collect();
+        let mut cluster = Self { nodes: BTreeMap::new(), addrs, directory, flaws, runs: nodes * 1000, world, clock };
+        for links in bound {
+            cluster.start_node(links).await;
+        }
+        cluster
+            .wait("every node serves and sees all others", |cluster| async move {
+                for node in cluster.nodes.values() {
+                    if node.gossip.registry.ready(soon()).await.is_err() {
+                        return false;
+                    }
+                    let reply = cluster.query(node, names(), Consistency::Local).await.unwrap();
+                    if reply.provenance.peers != Some((cluster.addrs.len() - 1, cluster.addrs.len() - 1)) {
+                        return false;
+                    }
+                }
+                true
+            })
+            .await;
+        cluster
+    }
+
+    pub async fn start_node(&mut self, links: Links) {
+        let node = links.identity().node;
+        let data = self.directory.path().join(node.to_string());
+        let mut config = GossipConfig::new(node, self.addrs.clone(), data);
+        config.flaws = self.flaws;
+        config.world = self.world.clone();
+        config.watch_history = WATCH_HISTORY;
+        config.watch_progress = Duration::from_millis(300);
+        let gossip = gossip::start(config, links.clone()).await.unwrap();
+        self.nodes.insert(node, Node { gossip, links });
+    }
+
+    /// Ends a node as kill -9 would.
+    pub fn kill(&mut self, node: NodeId) {
+        let node = self.nodes.remove(&node).unwrap();
+        node.links.close();
+    }
+
+    pub async fn restart(&mut self, node: NodeId) {
+        self.runs += 1;
+        let addr = self.addrs[&node].clone();
+        let links = bind(&self.world, node, self.runs, &addr).await;
+        self.start_node(links).await;
+    }
+
+    /// Starts a node as a new process that reaches nobody yet.
+    pub async fn restart_alone(&mut self, node: NodeId) {
+        self.runs += 1;
+        let links = bind(&self.world, node, self.runs, &self.addrs[&node].clone()).await;
+        let drop = InjectedFault { drop: true, ..InjectedFault::default() };
+        links.faults().set(self.addrs.keys().map(|peer| ((*peer, Direction::Outgoing), drop)));
+        self.start_node(links).await;
+    }
+
+    /// Cuts all links between nodes of different sides.
+    pub fn cut(&self, sides: &[&[NodeId]]) {
+        let side = |node| sides.iter().position(|side| side.contains(&node));
+        let drop = InjectedFault { drop: true, ..InjectedFault::default() };
+        for (node, Node { links, .. }) in &self.nodes {
+            let away = self.addrs.keys().filter(|peer| side(**peer) != side(*node));
+            let both = away.flat_map(|peer| [Direction::Incoming, Direction::Outgoing].map(|d| ((*peer, d), drop)));
+            links.faults().set(both);
+        }
+    }
+
+    /// Cuts the link between two nodes. The others still reach both.
+    pub fn cut_link(&self, one: NodeId, other: NodeId) {
+        let drop = InjectedFault { drop: true, ..InjectedFault::default() };
+        for (node, peer) in [(one, other), (other, one)] {
+            let both = [Direction::Incoming, Direction::Outgoing].map(|direction| ((peer, direction), drop));
+            self.nodes[&node].links.faults().set(both);
+        }
+    }
+
+    pub fn heal(&self) {
+        for node in self.nodes.values() {
+            node.links.faults().set([]);
+        }
+    }
+
+    pub async fn wait<'a, F: Future<Output = bool>>(&'a self, what: &str, holds: impl Fn(&'a Self) -> F) -> Duration {
+        let began = Instant::now();
+        while !holds(self).await {
+            assert!(began.elapsed() < Duration::from_secs(15), "waited in vain: {what}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        began.elapsed()
+    }
+
+    pub async fn execute(&self, node: NodeId, action: Action, acks: usize) -> Reply<Outcome> {
+        let call = CommandOptions { acks, ..CommandOptions::new(soon()) };
+        self.nodes[&node].gossip.registry.execute(action, &call).await.unwrap()
+    }
+
+    pub async fn register(&self, node: NodeId, name: &str, owner: &str) -> Outcome {
+        self.execute(node, register(name, owner), 1).await.value
+    }
+
+    pub async fn query(
+        &self,
+        node: &Node,
+        query: Query,
+        consistency: Consistency,
+    ) -> Result<Reply<Answer>, QueryFailure> {
+        let call = QueryOptions::new(soon(), consistency);
+        node.gossip.registry.query(query, &call).await
+    }
+
+    pub async fn owner(&self, node: NodeId, name: &str) -> Option<String> {
+        match self.query(&self.nodes[&node], whereis(name), Consistency::Local).await.unwrap().value {
+            Answer::Entry(entry) => Some(entry.holder_text().to_owned()),
+            Answer::Refused(Refusal::NotFound) => None,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub async fn all_say(&self, name: &str, owner: Option<&str>) -> bool {
+        for node in self.nodes.keys() {
+            if self.owner(*node, name).await.as_deref() != owner {
+                return false;
+            }
+        }
+        true
+    }
+
+    pub fn agree(&self) -> bool {
+        let views = self.nodes.values().map(|node| {
+            let status = node.gossip.status();
+            (status.names, status.members, status.digest, status.conflicts)
+        });
+        let views = views.collect::<Vec<_>>();
+        views.windows(2).all(|pair| pair[0] == pair[1])
+    }
+
+    pub fn all_down(&self, node: NodeId, peers: &[NodeId]) -> bool {
+        let states = self.nodes[&node].gossip.peer_states();
+        peers.iter().all(|peer| states[peer] == PeerState::Down)
+    }
+}
+
+pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
+    let identity = NodeIdentity { cluster: "test".into(), node, run, policy: "oldest".into() };
+    let began = Instant::now();
+    loop {
+        let bound =
+            Links::bind(world.network.clone(), identity.clone(), at.parse().unwrap(), FaultTable::new(node)).await;
+        match bound {
+            Ok(links) => return links,
+            // The port of a node that was just killed.
+            Err(error) => assert!(began.elapsed() < Duration::from_secs(5), "{error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+pub fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(20)
+}
+
+pub fn register(name: &str, owner: &str) -> Action {
+    let (name, owner) = (name.parse().unwrap(), owner.parse().unwrap());
+    Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free }
+}
+
+pub fn unregister(name: &str, token: Option<Token>) -> Action {
+    Action::Unregister { name: name.parse().unwrap(), token }
+}
+
+pub fn join(member: &str, lease: Option<&LeaseId>) -> Action {
+    let (group, member) = ("g".parse().unwrap(), member.parse().unwrap());
+    Action::Join { group, member, meta: Meta::empty(), lease: lease.cloned() }
+}
+
+pub fn create_lease(lease: &LeaseId, ttl_ms: u64) -> Action {
+    Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential: None }
+}
+
+pub fn whereis(name: &str) -> Query {
+    Query::Whereis { name: name.parse().unwrap(), token: None }
+}
+
+pub fn names() -> Query {
+    Query::Names { page: Page::default() }
+}
+
+pub fn granted(outcome: Outcome) -> Entry {
+    match outcome {
+        Outcome::Granted { entry, .. } => entry,
+        other => panic!("{other:?}"),
+    }
+}

@@ -1,0 +1,278 @@
+//! Nodes of `cp` in one process, whose registries a test calls directly.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate_api::{Action, Answer, Condition, Consistency, FailureReason, Meta, NodeId, Outcome, Page, Query, Refusal};
+use quorate_server::World;
+use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
+use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
+use quorate_server::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
+use quorate_server::internals::{
+    ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome, QueryFailure, QueryOptions,
+    Registry,
+};
+use tempfile::TempDir;
+use test_support::temporary;
+use tokio::time::Instant;
+
+use super::test_world;
+
+/// Short timeouts for fast tests, in the same ratios as the defaults.
+pub fn timing() -> Timing {
+    let ms = Duration::from_millis;
+    Timing { heartbeat: ms(60), election_min: ms(300), election_max: ms(600) }
+}
+
+pub struct Cluster {
+    pub nodes: BTreeMap<NodeId, RaftNode>,
+    links: BTreeMap<NodeId, Links>,
+    members: BTreeMap<NodeId, String>,
+    /// A simulated disk takes only the name of this directory.
+    data: TempDir,
+    world: World,
+    tune: fn(&mut RaftConfig),
+}
+
+impl Cluster {
+    pub async fn start(count: u64) -> Self {
+        Self::start_tuned(count, |_| {}).await
+    }
+
+    pub async fn start_tuned(count: u64, tune: fn(&mut RaftConfig)) -> Self {
+        Self::start_in(test_world(), count, tune).await
+    }
+
+    pub async fn start_in(world: World, count: u64, tune: fn(&mut RaftConfig)) -> Self {
+        let data = temporary();
+        let (nodes, links, members) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut cluster = Self { nodes, links, members, data, world, tune };
+        for id in 1..=count {
+            let links = bind(&cluster.world, id, "127.0.0.1:0".parse().unwrap()).await;
+            cluster.members.insert(id, links.local_addr().to_string());
+            cluster.links.insert(id, links);
+        }
+        for id in 1..=count {
+            cluster.run(id).await.unwrap();
+        }
+        cluster
+    }
+
+    /// Starts a node that is not a member yet, and returns its address for peers.
+    pub async fn newcomer(&mut self, id: NodeId) -> String {
+        let links = bind(&self.world, id, "127.0.0.1:0".parse().unwrap()).await;
+        let at = links.local_addr().to_string();
+        self.members.insert(id, at.clone());
+        self.links.insert(id, links);
+        self.run(id).await.unwrap();
+        at
+    }
+
+    async fn run(&mut self, id: NodeId) -> Result<(), RaftStartError> {
+        let mut config = RaftConfig::new(id, self.members.clone(), self.data_dir(id));
+        config.timing = timing();
+        config.world = self.world.clone();
+        (self.tune)(&mut config);
+        self.nodes.insert(id, start(config, self.links[&id].clone()).await?);
+        Ok(())
+    }
+
+    pub fn data_dir(&self, id: NodeId) -> PathBuf {
+        self.data.path().join(id.to_string())
+    }
+
+    /// Stops a node, as if its process had ended.
+    pub async fn stop(&mut self, id: NodeId) {
+        self.links.remove(&id).unwrap().close();
+        self.nodes.remove(&id).unwrap().stop().await;
+    }
+
+    /// Returns links that claim to be this node, which is stopped.
+    pub async fn stranger(&self, id: NodeId) -> Links {
+        bind(&self.world, id, self.members[&id].parse().unwrap()).await
+    }
+
+    /// Returns links at another port that claim to be this node, which may be running.
+    pub async fn impostor(&self, id: NodeId) -> Links {
+        bind(&self.world, id, "127.0.0.1:0".parse().unwrap()).await
+    }
+
+    pub async fn restart(&mut self, id: NodeId) {
+        self.try_restart(id).await.unwrap();
+    }
+
+    pub async fn try_restart(&mut self, id: NodeId) -> Result<(), RaftStartError> {
+        let at = self.members[&id].parse().unwrap();
+        self.links.insert(id, bind(&self.world, id, at).await);
+        self.run(id).await
+    }
+
+    /// Cuts every link between these nodes and all others, and restores the rest.
+    pub fn cut(&self, side: &[NodeId]) {
+        for (id, links) in &self.links {
+            let others = self.members.keys().filter(|peer| side.contains(peer) != side.contains(id));
+            let cut = InjectedFault { drop: true, ..InjectedFault::default() };
+            let both = |peer: &NodeId| [((*peer, Direction::Outgoing), cut), ((*peer, Direction::Incoming), cut)];
+            links.faults().set(others.flat_map(both).collect::<Vec<_>>());
+        }
+    }
+
+    /// Delays everything that this node receives, and restores all other links.
+    pub fn delay(&self, node: NodeId, delay: Duration) {
+        let late = InjectedFault { delay, ..InjectedFault::default() };
+        for (id, links) in &self.links {
+            let peers = self.members.keys().filter(|_| *id == node);
+            links.faults().set(peers.map(|peer| ((*peer, Direction::Incoming), late)).collect::<Vec<_>>());
+        }
+    }
+
+    /// Cuts one node off from all others.
+    pub fn sever(&self, id: NodeId) {
+        self.cut(&[id]);
+    }
+
+    /// Returns a node's address for its peers.
+    pub fn address(&self, id: NodeId) -> String {
+        self.members[&id].clone()
+    }
+
+    pub async fn leader(&self) -> NodeId {
+        self.leader_among(&self.members.keys().copied().collect::<Vec<_>>()).await
+    }
+
+    /// Waits until all running nodes of this side agree on a leader among them.
+    pub async fn leader_among(&self, side: &[NodeId]) -> NodeId {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        loop {
+            let running = self.nodes.iter().filter(|(id, _)| side.contains(id));
+            let mut leaders = running.map(|(_, node)| node.status().leader).collect::<Vec<_>>();
+            leaders.dedup();
+            if let [Some(leader)] = leaders[..]
+                && side.contains(&leader)
+                && self.nodes.contains_key(&leader)
+            {
+                return leader;
+            }
+            assert!(Instant::now() < deadline, "no leader among {side:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    pub async fn register(&self, node: NodeId, name: &str, owner: &str) -> Result<Outcome, CommandFailure> {
+        let registry = &self.nodes[&node].registry;
+        registry.execute(register(name, owner), &command_call(3_000)).await.map(|reply| reply.value)
+    }
+
+    /// Returns a node's registry as a node with these flaws serves it.
+    pub fn flawed(&self, node: NodeId, flaws: &[Flaw]) -> FlawedRegistry {
+        FlawedRegistry::cp(self.nodes[&node].registry.clone(), flaws)
+    }
+
+    pub async fn whereis(&self, node: NodeId, name: &str, level: Consistency) -> Result<Option<String>, FailureReason> {
+        whereis(&self.nodes[&node], name, level).await
+    }
+}
+
+pub async fn whereis(node: &RaftNode, name: &str, consistency: Consistency) -> Result<Option<String>, FailureReason> {
+    whereis_in(&*node.registry, name, consistency).await
+}
+
+pub async fn whereis_in(
+    registry: &dyn Registry,
+    name: &str,
+    consistency: Consistency,
+) -> Result<Option<String>, FailureReason> {
+    let query = Query::Whereis { name: name.parse().unwrap(), token: None };
+    match registry.query(query, &query_call(consistency, 3_000)).await {
+        Ok(reply) => match reply.value {
+            Answer::Entry(entry) => Ok(Some(entry.holder_text().to_owned())),
+            Answer::Refused(Refusal::NotFound) => Ok(None),
+            other => panic!("{other:?}"),
+        },
+        Err(QueryFailure(reason)) => Err(reason),
+    }
+}
+
+async fn bind(world: &World, id: NodeId, at: SocketAddr) -> Links {
+    let identity = NodeIdentity { cluster: "test".into(), node: id, run: world.random(), policy: "oldest".into() };
+    for _ in 0..100 {
+        match Links::bind(world.network.clone(), identity.clone(), at, FaultTable::new(id)).await {
+            Ok(links) => return links,
+            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    }
+    panic!("{at} stays taken");
+}
+
+pub fn register(name: &str, owner: &str) -> Action {
+    let (name, owner) = (name.parse().unwrap(), owner.parse().unwrap());
+    Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free }
+}
+
+pub fn command_call(timeout_ms: u64) -> CommandOptions {
+    CommandOptions::new(Instant::now() + Duration::from_millis(timeout_ms))
+}
+
+pub fn query_call(consistency: Consistency, timeout_ms: u64) -> QueryOptions {
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms);
+    QueryOptions::new(deadline, consistency)
+}
+
+pub fn is_granted(outcome: &Result<Outcome, CommandFailure>) -> bool {
+    matches!(outcome, Ok(Outcome::Granted { .. }))
+}
+
+pub fn with_meta(name: &str, meta_len: usize) -> Action {
+    let meta = format!("{{\"fill\":\"{}\"}}", "x".repeat(meta_len)).parse().unwrap();
+    let (name, owner) = (name.parse().unwrap(), "a".parse().unwrap());
+    Action::Register { name, owner, meta, lease: None, condition: Condition::Free }
+}
+
+pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
+    let mut page = Page { prefix: prefix.into(), limit: 1000, ..Page::default() };
+    let mut count = 0;
+    loop {
+        let call = query_call(Consistency::Linearizable, 20_000);
+        let reply = node.registry.query(Query::Names { page: page.clone() }, &call).await.unwrap();
+        let Answer::Entries { entries, next } = reply.value else { panic!("entries were asked for") };
+        count += entries.len();
+        match next {
+            Some(next) => page.after = Some(next),
+            None => return count,
+        }
+    }
+}
+
+pub type ChangeResult = Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
+
+/// Makes a change as clients do: a node that does not lead names the leader, which is asked next.
+pub async fn change(cluster: &Cluster, mut through: NodeId, change: MembershipChange) -> ChangeResult {
+    loop {
+        match cluster.nodes[&through].registry.change(change.clone(), &command_call(8_000)).await {
+            Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })) => through = leader,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Retries a change as long as the error may be temporary.
+pub async fn change_members(cluster: &Cluster, through: NodeId, wanted: MembershipChange) -> ChangeResult {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        match change(cluster, through, wanted.clone()).await {
+            Ok(Err(ChangeRefusal::Behind { .. } | ChangeRefusal::UnderWay | ChangeRefusal::CannotLead { .. }))
+            | Err(CommandFailure::NotApplied(FailureReason::NoLeader))
+            | Err(CommandFailure::Unknown(_))
+                if Instant::now() < deadline => {}
+            outcome => return outcome,
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Returns the change that adds the node with this id, which must be unused.
+pub fn addition(id: NodeId, peer: &str) -> MembershipChange {
+    MembershipChange::Add { member: ClusterMember { name: format!("node-{id}"), disk: id, ..ClusterMember::new(peer) } }
+}
