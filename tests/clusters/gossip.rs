@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query, Refusal,
-    Reply, Token,
+    Action, Answer, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query, Refusal, Reply, Token,
 };
 use quorate_server::World;
 use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
-use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
+use quorate_server::internals::net::{Direction, InjectedFault, Links};
 use quorate_server::internals::world::Clock;
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 use test_support::temporary;
 use tokio::time::Instant;
 
-use super::test_world;
+use super::links::{bind, cut_off};
+use super::{register, test_world};
 
 /// A watcher that lags by more events is disconnected.
 pub const WATCH_HISTORY: usize = 200;
@@ -125,30 +125,21 @@ impl Cluster {
         self.start_node(links).await;
     }
 
-    /// Cuts all links between nodes of different sides.
-    pub fn cut(&self, sides: &[&[NodeId]]) {
-        let side = |node| sides.iter().position(|side| side.contains(&node));
-        let drop = InjectedFault { drop: true, ..InjectedFault::default() };
-        for (node, Node { links, .. }) in &self.nodes {
-            let away = self.addrs.keys().filter(|peer| side(**peer) != side(*node));
-            let both = away.flat_map(|peer| [Direction::Incoming, Direction::Outgoing].map(|d| ((*peer, d), drop)));
-            links.faults().set(both);
+    /// Cuts every link between these nodes and all others, and restores the rest.
+    pub fn cut(&self, side: &[NodeId]) {
+        for (id, node) in &self.nodes {
+            cut_off(&node.links, self.addrs.keys().filter(|peer| side.contains(peer) != side.contains(id)));
         }
     }
 
     /// Cuts the link between two nodes. The others still reach both.
     pub fn cut_link(&self, one: NodeId, other: NodeId) {
-        let drop = InjectedFault { drop: true, ..InjectedFault::default() };
-        for (node, peer) in [(one, other), (other, one)] {
-            let both = [Direction::Incoming, Direction::Outgoing].map(|direction| ((peer, direction), drop));
-            self.nodes[&node].links.faults().set(both);
-        }
+        cut_off(&self.nodes[&one].links, &[other]);
+        cut_off(&self.nodes[&other].links, &[one]);
     }
 
     pub fn heal(&self) {
-        for node in self.nodes.values() {
-            node.links.faults().set([]);
-        }
+        self.cut(&[]);
     }
 
     pub async fn wait<'a, F: Future<Output = bool>>(&'a self, what: &str, holds: impl Fn(&'a Self) -> F) -> Duration {
@@ -211,28 +202,8 @@ impl Cluster {
     }
 }
 
-pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
-    let identity = NodeIdentity { cluster: "test".into(), node, run, policy: "oldest".into() };
-    let began = Instant::now();
-    loop {
-        let bound =
-            Links::bind(world.network.clone(), identity.clone(), at.parse().unwrap(), FaultTable::new(node)).await;
-        match bound {
-            Ok(links) => return links,
-            // The port of a node that was just killed.
-            Err(error) => assert!(began.elapsed() < Duration::from_secs(5), "{error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 pub fn soon() -> Instant {
     Instant::now() + Duration::from_secs(20)
-}
-
-pub fn register(name: &str, owner: &str) -> Action {
-    let (name, owner) = (name.parse().unwrap(), owner.parse().unwrap());
-    Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free }
 }
 
 pub fn unregister(name: &str, token: Option<Token>) -> Action {

@@ -1,14 +1,13 @@
 //! Nodes of `cp` in one process, whose registries a test calls directly.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_api::{Action, Answer, Condition, Consistency, FailureReason, Meta, NodeId, Outcome, Page, Query, Refusal};
+use quorate_api::{Action, Answer, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, Refusal};
 use quorate_server::World;
 use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
-use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
+use quorate_server::internals::net::{Direction, InjectedFault, Links};
 use quorate_server::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
 use quorate_server::internals::{
     ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome, QueryFailure, QueryOptions,
@@ -18,7 +17,8 @@ use tempfile::TempDir;
 use test_support::temporary;
 use tokio::time::Instant;
 
-use super::test_world;
+use super::links::{bind, cut_off};
+use super::{register, test_world};
 
 /// Short timeouts for fast tests, in the same ratios as the defaults.
 pub fn timing() -> Timing {
@@ -50,7 +50,7 @@ impl Cluster {
         let (nodes, links, members) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut cluster = Self { nodes, links, members, data, world, tune };
         for id in 1..=count {
-            let links = bind(&cluster.world, id, "127.0.0.1:0".parse().unwrap()).await;
+            let links = cluster.bind(id, "127.0.0.1:0").await;
             cluster.members.insert(id, links.local_addr().to_string());
             cluster.links.insert(id, links);
         }
@@ -62,12 +62,16 @@ impl Cluster {
 
     /// Starts a node that is not a member yet, and returns its address for peers.
     pub async fn newcomer(&mut self, id: NodeId) -> String {
-        let links = bind(&self.world, id, "127.0.0.1:0".parse().unwrap()).await;
+        let links = self.bind(id, "127.0.0.1:0").await;
         let at = links.local_addr().to_string();
         self.members.insert(id, at.clone());
         self.links.insert(id, links);
         self.run(id).await.unwrap();
         at
+    }
+
+    async fn bind(&self, id: NodeId, at: &str) -> Links {
+        bind(&self.world, id, self.world.random(), at).await
     }
 
     async fn run(&mut self, id: NodeId) -> Result<(), RaftStartError> {
@@ -91,12 +95,12 @@ impl Cluster {
 
     /// Returns links that claim to be this node, which is stopped.
     pub async fn stranger(&self, id: NodeId) -> Links {
-        bind(&self.world, id, self.members[&id].parse().unwrap()).await
+        self.bind(id, &self.members[&id]).await
     }
 
     /// Returns links at another port that claim to be this node, which may be running.
     pub async fn impostor(&self, id: NodeId) -> Links {
-        bind(&self.world, id, "127.0.0.1:0".parse().unwrap()).await
+        self.bind(id, "127.0.0.1:0").await
     }
 
     pub async fn restart(&mut self, id: NodeId) {
@@ -104,18 +108,14 @@ impl Cluster {
     }
 
     pub async fn try_restart(&mut self, id: NodeId) -> Result<(), RaftStartError> {
-        let at = self.members[&id].parse().unwrap();
-        self.links.insert(id, bind(&self.world, id, at).await);
+        self.links.insert(id, self.bind(id, &self.members[&id]).await);
         self.run(id).await
     }
 
     /// Cuts every link between these nodes and all others, and restores the rest.
     pub fn cut(&self, side: &[NodeId]) {
         for (id, links) in &self.links {
-            let others = self.members.keys().filter(|peer| side.contains(peer) != side.contains(id));
-            let cut = InjectedFault { drop: true, ..InjectedFault::default() };
-            let both = |peer: &NodeId| [((*peer, Direction::Outgoing), cut), ((*peer, Direction::Incoming), cut)];
-            links.faults().set(others.flat_map(both).collect::<Vec<_>>());
+            cut_off(links, self.members.keys().filter(|peer| side.contains(peer) != side.contains(id)));
         }
     }
 
@@ -126,11 +126,6 @@ impl Cluster {
             let peers = self.members.keys().filter(|_| *id == node);
             links.faults().set(peers.map(|peer| ((*peer, Direction::Incoming), late)).collect::<Vec<_>>());
         }
-    }
-
-    /// Cuts one node off from all others.
-    pub fn sever(&self, id: NodeId) {
-        self.cut(&[id]);
     }
 
     /// Returns a node's address for its peers.
@@ -193,22 +188,6 @@ pub async fn whereis_in(
         },
         Err(QueryFailure(reason)) => Err(reason),
     }
-}
-
-async fn bind(world: &World, id: NodeId, at: SocketAddr) -> Links {
-    let identity = NodeIdentity { cluster: "test".into(), node: id, run: world.random(), policy: "oldest".into() };
-    for _ in 0..100 {
-        match Links::bind(world.network.clone(), identity.clone(), at, FaultTable::new(id)).await {
-            Ok(links) => return links,
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
-    }
-    panic!("{at} stays taken");
-}
-
-pub fn register(name: &str, owner: &str) -> Action {
-    let (name, owner) = (name.parse().unwrap(), owner.parse().unwrap());
-    Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free }
 }
 
 pub fn command_call(timeout_ms: u64) -> CommandOptions {

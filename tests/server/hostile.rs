@@ -426,7 +426,7 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
         Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed)).await.unwrap()
     });
     let seeds = peers.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>();
-    runtime.block_on(crate::clusters::join_as_learner(&member, &seeds));
+    runtime.block_on(crate::clusters::links::join_as_learner(&member, &seeds));
 
     let until = Instant::now() + Duration::from_secs(seconds);
     let rng = |part: u64| StdRng::seed_from_u64(seed * 1_000 + part);

@@ -10,8 +10,9 @@ use tokio::time::Instant;
 
 use crate::gossip::{self, GossipConfig, GossipFlaws};
 use crate::registry::{CommandOptions, Registry};
-use crate::tests::clusters::gossip::{Cluster, bind, granted, register, soon};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::gossip::{Cluster, granted, soon};
+use crate::tests::clusters::links::bind;
+use crate::tests::clusters::{register, test_world};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_alone_serves_at_once() {

@@ -1,25 +1,21 @@
 //! The registries that the suite in `promises` tests, called directly or through HTTP.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Change, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome, Position,
-    Query, Refusal, Token, WatchEvent, WatchFrom, WatchRequest,
+    Action, Answer, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome, Position, Query,
+    Refusal, Token, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
-use test_support::temporary;
 use tokio::time::{Instant, timeout};
 
 use super::support::{Server, state};
-use crate::gossip::{self, GossipConfig, GossipNode};
-use crate::net::fault::FaultTable;
-use crate::net::links::{Links, NodeIdentity};
-use crate::raft::{self, RaftConfig, RaftNode};
+use crate::gossip::GossipFlaws;
+use crate::raft::Timing;
 use crate::registry::{CommandOptions, KeepAlive, QueryOptions, Registry, WatchStream};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::{gossip, raft};
 
 /// Generous: the machine may be busy.
 pub const SOON: Duration = Duration::from_secs(30);
@@ -170,40 +166,26 @@ impl SuiteWatch for RemoteWatch {
 
 /// In-process registries: a single node of each mode, over real links and a real disk.
 pub struct World {
-    cp: RaftNode,
-    ap: GossipNode,
-    _directory: tempfile::TempDir,
+    cp: raft::Cluster,
+    ap: gossip::Cluster,
 }
 
 impl World {
     pub async fn start() -> Self {
-        let directory = temporary();
-        let links = |run| async move {
-            let me = NodeIdentity { cluster: "promises".into(), node: 1, run, policy: "oldest".into() };
-            let at = "127.0.0.1:0".parse().unwrap();
-            Links::bind(test_world().network, me, at, FaultTable::new(1)).await.unwrap()
-        };
-        let members = |links: &Links| BTreeMap::from([(1, links.local_addr().to_string())]);
-        let (one, two) = (links(1).await, links(2).await);
-        let mut config = RaftConfig::new(1, members(&one), directory.path().join("cp"));
-        config.world = test_world();
-        let cp = raft::start(config, one).await.unwrap();
-        let config = GossipConfig::new(1, members(&two), directory.path().join("ap"));
-        let ap = gossip::start(config, two).await.unwrap();
+        let cp = raft::Cluster::start_tuned(1, |config| config.timing = Timing::default()).await;
+        let ap = gossip::Cluster::start(1, GossipFlaws::default()).await;
         let deadline = Instant::now() + SOON;
-        for registry in [&*cp.registry as &dyn Registry, &*ap.registry] {
-            while registry.ready(Instant::now() + SOON).await.is_err() {
-                assert!(Instant::now() < deadline, "never ready");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+        while cp.nodes[&1].registry.ready(deadline).await.is_err() {
+            assert!(Instant::now() < deadline, "never ready");
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        Self { cp, ap, _directory: directory }
+        Self { cp, ap }
     }
 
     pub fn registry(&self, mode: Mode) -> Arc<dyn Registry> {
         match mode {
-            Mode::Cp => self.cp.registry.clone(),
-            Mode::Ap => self.ap.registry.clone(),
+            Mode::Cp => self.cp.nodes[&1].registry.clone(),
+            Mode::Ap => self.ap.nodes[&1].gossip.registry.clone(),
         }
     }
 }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use quorate_api::{Action, FailureReason, Holder, Outcome, Refusal};
 
 use crate::registry::{CommandFailure, Registry};
-use crate::tests::clusters::raft::{Cluster, command_call, count_names, register, with_meta};
+use crate::tests::clusters::raft::{Cluster, command_call, count_names, with_meta};
+use crate::tests::clusters::register;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_large_commands_go_through_any_node_and_outlive_a_restart_of_all() {

@@ -14,7 +14,8 @@ use tokio::time::{interval, timeout};
 use crate::cluster::MembershipChange;
 use crate::raft::{RaftRegistry, Timing};
 use crate::registry::{KeepAlive, Registry};
-use crate::tests::clusters::raft::{Cluster, addition, change_members, command_call, query_call, register};
+use crate::tests::clusters::raft::{Cluster, addition, change_members, command_call, query_call};
+use crate::tests::clusters::register;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The promises are for a release build. Without optimisation the long runs are smaller, and only
@@ -32,7 +33,7 @@ async fn calls_that_wait_for_a_leader_cost_next_to_nothing() {
     const TIMING: Timing = Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(2_000) };
     let cluster = Cluster::start_tuned(3, |config| config.timing = TIMING).await;
     let follower = cluster.leader().await % 3 + 1;
-    cluster.sever(follower);
+    cluster.cut(&[follower]);
     tokio::time::sleep(TIMING.election_max + ms(200)).await;
     let registry = &cluster.nodes[&follower].registry;
     let calls = (0..2_000).map(|at| async move {

@@ -12,7 +12,8 @@ use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Regi
 use test_support::{text, variants};
 use tokio::time::Instant;
 
-use crate::clusters::gossip::{Cluster, create_lease, granted, join, register, soon, unregister, whereis};
+use crate::clusters::gossip::{Cluster, create_lease, granted, join, soon, unregister, whereis};
+use crate::clusters::register;
 use crate::scenarios::{simulated, world_of};
 
 async fn batch(cluster: &Cluster, node: u64, actions: Vec<Action>, acks: usize) -> Reply<Vec<Outcome>> {
@@ -70,7 +71,7 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
 fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
-        cluster.cut(&[&[1, 2], &[3]]);
+        cluster.cut(&[1, 2]);
         cluster.wait("node 3 is given up", |cluster| async { cluster.all_down(1, &[3]) }).await;
         let reply = cluster.execute(1, register("x", "o"), 3).await;
         assert!(matches!(reply.value, Outcome::Granted { .. }), "{reply:?}");
@@ -87,7 +88,7 @@ fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let theirs = granted(cluster.register(1, "x", "o").await);
         cluster.wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() }).await;
-        cluster.cut(&[&[1], &[2]]);
+        cluster.cut(&[1]);
         // Nothing is forwarded: the other node does not even answer.
         let changed = cluster.execute(
             2,
@@ -118,7 +119,7 @@ fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
 fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
-        cluster.cut(&[&[1], &[2]]);
+        cluster.cut(&[1]);
         let ahead = cluster.execute(1, register("x", "o"), 1).await.revision;
         let call = |revision: Revision, timeout| QueryOptions {
             min_revision: Some(revision.into()),

@@ -11,7 +11,8 @@ use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 use tokio::time::Instant;
 
-use crate::clusters::gossip::{Cluster, granted, join, register, soon, unregister, whereis};
+use crate::clusters::gossip::{Cluster, granted, join, soon, unregister, whereis};
+use crate::clusters::register;
 use crate::scenarios::{simulated, world_of};
 
 #[test]
@@ -57,7 +58,7 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
         let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
         granted(cluster.register(1, "old", "before").await);
         cluster.wait("all see it", |cluster| cluster.all_say("old", Some("before"))).await;
-        cluster.cut(&[&[1], &[2, 3]]);
+        cluster.cut(&[1]);
         for at in 0..20 {
             granted(cluster.register(1, &format!("contested-{at}"), "left").await);
             granted(cluster.register(3, &format!("contested-{at}"), "right").await);
@@ -201,7 +202,7 @@ fn the_id_of_a_long_lease_is_freed_in_slices() {
         let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
         cluster.execute(1, create.clone(), 2).await;
         // Garbage is not collected while a node that knows the lease is away.
-        cluster.cut(&[&[1, 3], &[2]]);
+        cluster.cut(&[1, 3]);
         let join = |at| join(&format!("m{at}"), lease.as_ref());
         let gossip = &cluster.nodes[&1].gossip;
         gossip.registry.batch((0..2_000).map(join).collect(), &CommandOptions::new(soon())).await.unwrap();
@@ -244,7 +245,7 @@ fn planted_flaws_show_after_a_partition_of_whole_nodes() {
         let stubborn =
             Cluster::start_in(world_of(&test), 3, GossipFlaws { never_resolve: true, ..GossipFlaws::default() }).await;
         for cluster in [&forgetful, &stubborn] {
-            cluster.cut(&[&[1], &[2, 3]]);
+            cluster.cut(&[1]);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
         forgetful.execute(1, unregister("gone", None), 1).await;

@@ -15,7 +15,8 @@ use test_support::text;
 use test_support::view::{View, kind};
 use tokio::time::Instant;
 
-use crate::clusters::gossip::{Cluster, WATCH_HISTORY, create_lease, granted, join, names, register, soon, unregister};
+use crate::clusters::gossip::{Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister};
+use crate::clusters::register;
 use crate::machines::Process;
 use crate::scenarios::{raft, simulated, world_of};
 
@@ -307,7 +308,7 @@ fn a15_a_watcher_gets_unsure_before_an_end_that_a_cut_has_caused_however_late_it
         let (lease, call) = (text("l"), CommandOptions { acks: 2, ..CommandOptions::new(soon()) });
         let actions = vec![create_lease(&lease, 3_000), join("m", Some(&lease))];
         cluster.nodes[&2].gossip.registry.batch(actions, &call).await.unwrap();
-        cluster.cut(&[&[1], &[2]]);
+        cluster.cut(&[1]);
         assert_eq!(certainty_at_leave(&mut quick).await, Some(WatchEvent::Unsure));
         assert_eq!(cluster.nodes[&1].gossip.status().members, 0);
 
@@ -381,7 +382,7 @@ fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
-        cluster.cut(&[&[1], &[2]]);
+        cluster.cut(&[1]);
         let winner = granted(cluster.register(1, "x", "first").await);
         tokio::time::sleep(Duration::from_millis(20)).await;
         let loser = granted(cluster.register(2, "x", "second").await);

@@ -7,7 +7,8 @@ use quorate_server::internals::{CommandFailure, Registry};
 use tokio::time::Instant;
 
 use super::start;
-use crate::clusters::raft::{command_call, count_names, register, with_meta};
+use crate::clusters::raft::{command_call, count_names, with_meta};
+use crate::clusters::register;
 use crate::scenarios::simulated;
 
 #[test]

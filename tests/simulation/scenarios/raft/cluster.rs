@@ -8,7 +8,8 @@ use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Query
 use tokio::time::Instant;
 
 use super::start;
-use crate::clusters::raft::{command_call, is_granted, query_call, register, timing, whereis_in};
+use crate::clusters::raft::{command_call, is_granted, query_call, timing, whereis_in};
+use crate::clusters::register;
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

@@ -210,7 +210,7 @@ fn the_next_leader_finishes_an_interrupted_change() {
                 registry.change(MembershipChange::Remove { node: victim }, &command_call(5_000)).await
             });
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            cluster.sever(leader);
+            cluster.cut(&[leader]);
             // Not requested from or through the removed node: if the change was made before the
             // cut, that node is never notified.
             let (next, beside) = (others[0], others[1]);

@@ -14,7 +14,8 @@ use quorate_server::internals::{CommandFailure, Registry};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
-use crate::clusters::raft::{command_call, query_call, register, timing, whereis};
+use crate::clusters::raft::{command_call, query_call, timing, whereis};
+use crate::clusters::register;
 use crate::scenarios::simulated;
 
 fn unregister(name: &str) -> Action {
@@ -240,7 +241,7 @@ fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
         let others = (1..=3).filter(|id| *id != former).collect::<Vec<_>>();
         let extent = |id: NodeId| cluster.nodes[&id].log_extent();
         let before = extent(former).last;
-        cluster.sever(former);
+        cluster.cut(&[former]);
         // The leader does not know yet that it is alone, and appends the command.
         let registry = cluster.nodes[&former].registry.clone();
         let writing = tokio::spawn(async move { registry.execute(register("late", "a"), &command_call(60_000)).await });

@@ -12,8 +12,9 @@ use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStr
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
-use crate::clusters::raft::{Cluster, command_call, register};
+use crate::clusters::raft::{Cluster, command_call};
 use crate::clusters::raft_watches::{Reader, TIMEOUT, begin, fold, names, next, number, revision};
+use crate::clusters::register;
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

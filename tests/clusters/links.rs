@@ -1,0 +1,62 @@
+//! The links between the nodes of a cluster, which both modes bind and partition alike.
+
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use quorate_server::World;
+use quorate_server::internals::net::{
+    Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedAnswer, SeedQuestion, ask,
+    to_payload,
+};
+use tokio::time::Instant;
+
+/// Binds the links of one incarnation of a node, and waits if the port is still in use.
+pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
+    let identity = NodeIdentity { cluster: "test".into(), node, run, policy: "oldest".into() };
+    let began = Instant::now();
+    loop {
+        let bound =
+            Links::bind(world.network.clone(), identity.clone(), at.parse().unwrap(), FaultTable::new(node)).await;
+        match bound {
+            Ok(links) => return links,
+            // The port of a node that was just killed.
+            Err(error) => assert!(began.elapsed() < Duration::from_secs(5), "{error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Drops all traffic between a node and these peers, and removes the node's other faults.
+pub fn cut_off<'a>(links: &Links, peers: impl IntoIterator<Item = &'a NodeId>) {
+    let drop = InjectedFault { drop: true, ..InjectedFault::default() };
+    let both = |peer: &NodeId| [Direction::Incoming, Direction::Outgoing].map(|direction| ((*peer, direction), drop));
+    links.faults().set(peers.into_iter().flat_map(both));
+}
+
+/// Makes bare links a member of a cluster of whole nodes, as a node with an empty disk would. The
+/// links' id must be unused.
+pub async fn join_as_learner(links: &Links, seeds: &[String]) {
+    let (disk, peer, name) = (44, links.local_addr().to_string(), format!("node-{}", links.identity().node));
+    links.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
+    let mut dials = links.accept(Purpose::Founding);
+    let answering = async {
+        let empty = to_payload(&SeedAnswer::Empty { disk, seeds: Vec::new(), objection: None });
+        while let Some(mut link) = dials.recv().await {
+            let _ = link.reader.recv().await;
+            let _ = link.writer.send(&empty).await;
+        }
+    };
+    let question = SeedQuestion { disk, stays_learner: true, join_at: Some(peer), ..SeedQuestion::default() };
+    let asking = async {
+        for seed in seeds.iter().cycle() {
+            match ask(links, seed, &question).await.map(|reply| reply.answer) {
+                Ok(SeedAnswer::Member(_)) => return,
+                _ => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    tokio::select! {
+        () = answering => panic!("the links were closed"),
+        () = asking => {}
+    }
+}
