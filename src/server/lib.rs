@@ -74,18 +74,16 @@ pub mod identity {
     pub use crate::node::identity::read;
 }
 
-/// For this project's tests and benchmarks. Anything here may change in any release.
+/// For the simulation, and for the few tests that need the real program or the referee. A test that
+/// needs any other private part belongs in this crate.
+#[cfg(feature = "flaws")]
 #[doc(hidden)]
 pub mod internals {
     pub use crate::budget::Budget;
-    pub use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
-    pub use crate::delivery::MessageRouter;
-    pub use crate::feed::{Feed, FollowError, Gone, Reader};
-    pub use crate::messages::{Delivery, InboxQueue, InboxReader, Messaging};
-    pub use crate::metrics::Meter;
+    pub use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
+    pub use crate::feed::Feed;
     pub use crate::registry::{
-        CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-        WatchItem, WatchStream,
+        CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
     };
 
     #[cfg(feature = "flaws")]
@@ -95,43 +93,24 @@ pub mod internals {
     }
 
     pub mod gossip {
-        #[cfg(feature = "flaws")]
         pub use crate::gossip::GossipFlaws;
         pub use crate::gossip::{GossipConfig, GossipNode, start};
     }
 
-    pub mod http {
-        pub use crate::budget::ConnectionLimits;
-        pub use crate::http::{
-            HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, router, serve, serve_with,
-        };
-        pub use crate::service::{Backends, Credentials, Principal, Service, WriteOptions};
-    }
-
     pub mod net {
-        pub use crate::net::cluster_key::ClusterKeys;
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
         pub use crate::net::handshake::{Hello, HelloReply};
-        pub use crate::net::identity::NextVersion;
-        pub use crate::net::link::{FRAME_LEN_MAX, Link, encode_frame, read_frame, to_payload};
-        pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
-        pub use crate::net::rpc::{LateAnswer, RpcClient, RpcError};
-        pub use crate::net::tls::{PeerTls, certificate_name};
-        pub use crate::node::identity::{BootstrapProposal, ClusterRecord};
-        pub use crate::node::seeds::{EmptyNode, SeedAnswer, SeedQuestion, ask};
-
-        pub mod rpc {
-            pub use crate::net::rpc::{client, serve};
-        }
+        pub use crate::net::link::{Link, encode_frame, to_payload};
+        pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
+        pub use crate::node::seeds::{SeedAnswer, SeedQuestion, ask};
     }
 
     pub mod world {
         pub use crate::node::config::Thresholds;
-        pub use crate::world::clock::{Clock, SystemClock};
+        pub use crate::world::clock::Clock;
         pub use crate::world::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace};
         pub use crate::world::network::{
-            BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, SystemTransport,
-            Transport, WriteHalf,
+            BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, Transport, WriteHalf,
         };
         pub use crate::world::system_disk::SystemDisk;
         pub use crate::world::threads::{BlockingWork, Threads};
@@ -140,57 +119,32 @@ pub mod internals {
     pub mod raft {
         pub use crate::net::identity::PROTOCOL_VERSION;
         pub use crate::raft::backlog::BACKLOG_BYTES_MAX;
-        pub use crate::raft::backup::{BackupDraft, BackupError};
-        pub use crate::raft::disk_budget::DiskRoom;
-        pub use crate::raft::encoding::Encodable;
-        pub use crate::raft::forward::{ForwardReply, ForwardRequest, Forwarder, NOT_LEADER};
-        pub use crate::raft::leadership::{Contacts, LeaderStatus};
-        pub use crate::raft::lease::timers::{LeaseTimers, TimerState};
-        pub use crate::raft::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase};
-        pub use crate::raft::log::gap_check::{GapCheck, LogEnd};
-        pub use crate::raft::log::journal::Journal;
-        pub use crate::raft::log::layout::{ChunkWriter, DATA_FORMAT, JOURNAL, META, PURGED, chunk_key, piece_key};
+        pub use crate::raft::forward::{ForwardRequest, Forwarder};
+        pub use crate::raft::leadership::Contacts;
+        pub use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
         pub use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
-        pub use crate::raft::message::{LeaderReport, RaftRequest, RaftResponse, SmallRequest};
-        pub use crate::raft::network::{NetworkFactory, PeerClient};
-        pub use crate::raft::node::{RaftInsight, end_node_when_raft_fails};
-        pub use crate::raft::propose::note;
-        pub use crate::raft::reads::{Rounds, rounds};
-        pub use crate::raft::rpc::LogProgress;
-        pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
-        pub use crate::raft::snapshot_format::{SNAPSHOT_VERSION, SnapshotContent};
-        pub use crate::raft::state_machine::{Raft, StateMachine};
+        pub use crate::raft::message::{RaftRequest, RaftResponse, SmallRequest};
+        pub use crate::raft::node::RaftInsight;
+        pub use crate::raft::snapshot::SnapshotStore;
+        pub use crate::raft::snapshot_format::SNAPSHOT_VERSION;
+        pub use crate::raft::state_machine::StateMachine;
         pub use crate::raft::step::Step;
-        pub use crate::raft::table::{ENDED_KEPT_MAX, Events, LeaseEvent, RELEASES_PER_EVENT_MAX, Table};
-        pub use crate::raft::types::{
-            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta, StoredMembership,
-            TypeConfig, Vote,
-        };
-        pub use crate::raft::watch::{RaftWatch, WatchSource};
+        pub use crate::raft::table::Table;
+        pub use crate::raft::types::{ClusterMember, LogEntry, LogId, Proposal, Vote};
         pub use crate::raft::{RaftConfig, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 
         pub mod backup {
-            pub use crate::raft::backup::{read, read_survivor};
+            pub use crate::raft::backup::read;
         }
 
         pub mod forward {
-            pub use crate::raft::forward::{decode_requests, decode_results, encode_requests, encode_results, serve};
-        }
-
-        pub mod journal {
-            pub use crate::raft::log::journal::LEN;
+            pub use crate::raft::forward::encode_requests;
         }
 
         pub mod rpc {
             pub use crate::raft::message::{
-                decode_request, decode_response, encode_append, encode_heartbeat, encode_piece, encode_response,
-                encode_small,
+                decode_request, decode_response, encode_append, encode_response, encode_small,
             };
-            pub use crate::raft::rpc::{check_append, check_request, check_response};
-        }
-
-        pub mod snapshot_format {
-            pub use crate::raft::snapshot_format::{decode, encode};
         }
     }
 }
