@@ -1,6 +1,6 @@
 //! The HTTP API. To follow a request, read in this order:
 //!
-//! - [`mod@serve`]: connections and their timeouts, and answers while the node starts
+//! - [`serve`]: connections and their timeouts, and answers while the node starts
 //! - [`socket`]: the timeouts of a connection's socket, and how it is closed
 //! - [`buffers`]: the memory that a connection holds
 //! - [`mod@router`]: the table of routes
@@ -57,15 +57,9 @@ use self::cluster_id::ClusterIdHeader;
 pub use self::messages::message_body;
 use self::page::LivePage;
 pub use self::router::{HttpApi, router};
-pub use self::serve::{ApiSlot, ServeOptions, serve, serve_with};
+pub use self::serve::{ApiSlot, ServeOptions, serve_with};
 use crate::metrics::requests::RequestCounts;
 use crate::service::Service;
-
-/// The default limit for requests at once.
-pub const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
-
-/// A limit of streams for an API without a node, whose budget would give one.
-pub const MAX_STREAMS_DEFAULT: usize = 4_096;
 
 /// The service behind the API, and the settings of the API.
 pub struct HttpState {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use quorate_api::Mode;
 
@@ -76,7 +76,7 @@ fn allow_header<'m>(methods: impl Iterator<Item = &'m Method>) -> HeaderValue {
     HeaderValue::try_from(names.collect::<Vec<_>>().join(",")).expect("methods are visible ASCII")
 }
 
-/// The whole API. It answers single requests, or those of a listener with [`super::serve()`].
+/// The whole API. [`super::serve_with`] serves it on a listener.
 #[derive(Clone)]
 pub struct HttpApi {
     context: Arc<ApiContext>,
@@ -86,9 +86,10 @@ pub struct HttpApi {
 
 impl HttpApi {
     /// Answers one request.
+    #[cfg(test)]
     pub async fn answer<B>(&self, request: Request<B>) -> Response<Body>
     where
-        B: HttpBody<Data = Bytes> + Send + 'static,
+        B: axum::body::HttpBody<Data = bytes::Bytes> + Send + 'static,
         B::Error: Into<axum::BoxError>,
     {
         self.answer_from(request.map(Body::new), None).await

@@ -74,15 +74,6 @@ impl Default for ServeOptions {
     }
 }
 
-/// Serves the API with default options.
-pub async fn serve(
-    listener: impl Into<Box<dyn CallerListener>>,
-    api: HttpApi,
-    shutdown: impl Future<Output = ()>,
-) -> io::Result<()> {
-    serve_with(ServeOptions::default(), listener, api, shutdown).await
-}
-
 /// Serves the API until `shutdown`. Then streams end at once, and calls have five seconds.
 pub async fn serve_with(
     options: ServeOptions,

@@ -301,7 +301,7 @@ impl RaftRegistry {
                 let call = QueryOptions::new(deadline, consistency);
                 self.catch_up(&call).await.map_err(WatchFailure::Failed)?;
                 let table = self.view.now().table.clone();
-                Ok(self.watches.from_state(table, filter, initial))
+                Ok(self.watches.after_state(table, filter, initial))
             }
             WatchFrom::After(position) => match self.reach_position(&position, deadline).await? {
                 Some(revision) => self.watches.after(self.bridge_gap(revision, &filter), filter),

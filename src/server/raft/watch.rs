@@ -52,7 +52,7 @@ impl WatchSource {
     }
 
     /// Watches the changes after this table, which `initial` sends first.
-    pub fn from_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
+    pub fn after_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
         let next = table.revision() + 1;
         let stage = if initial {
             Stage::State(Box::new(StatePages::new(table, &filter)), Arc::new(self.feed.pin_state()))

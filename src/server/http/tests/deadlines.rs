@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::support::{Server, Silent, reference, state};
-use crate::http::{HttpState, router, serve};
+use crate::http::{HttpState, ServeOptions, router, serve_with};
 
 fn silent() -> HttpState {
     state(Arc::new(Silent(Mode::Cp)), Arc::new(Silent(Mode::Ap)))
@@ -149,7 +149,7 @@ async fn a_stopping_server_answers_what_it_has_begun() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(serve(listener, router(silent()), async {
+    let serving = tokio::spawn(serve_with(ServeOptions::default(), listener, router(silent()), async {
         let _ = stopped.await;
     }));
     let mut idle = TcpStream::connect(addr).await.unwrap();

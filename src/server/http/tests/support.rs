@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::budget::Budget;
 use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
-use crate::http::{HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, router, serve_with};
+use crate::http::{HttpApi, HttpState, ServeOptions, router, serve_with};
 use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::metrics::Meter;
 use crate::registry::{
@@ -27,6 +27,12 @@ use crate::registry::{
 };
 use crate::service::{Backends, Credentials, Service};
 use crate::tests::memory_registry::Reference;
+
+/// The default limit for requests at once.
+const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
+
+/// A limit of streams for an API without a node, whose budget would give one.
+const MAX_STREAMS_DEFAULT: usize = 4_096;
 
 /// A registry that answers as scripted, and remembers the last call.
 pub struct Scripted {

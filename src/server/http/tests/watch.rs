@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use super::support::{Asked, Scripted, Server, Silent, state};
-use crate::http::{HttpState, router, serve};
+use crate::http::{HttpState, ServeOptions, router, serve_with};
 use crate::registry::WatchFailure;
 
 fn entry(name: &str, revision: u64) -> Entry {
@@ -272,9 +272,14 @@ async fn a_stopping_server_ends_its_streams_at_once() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(serve(listener, router(state(cp, Scripted::new(Mode::Ap))), async {
-        let _ = stopped.await;
-    }));
+    let serving = tokio::spawn(serve_with(
+        ServeOptions::default(),
+        listener,
+        router(state(cp, Scripted::new(Mode::Ap))),
+        async {
+            let _ = stopped.await;
+        },
+    ));
     let mut stream = Stream::open(addr, "/v1/cp/watch", &[]).await;
     let began = Instant::now();
     drop(stop);

@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 use super::step::{CommandResult, Step};
 
 pub use charges::GROWTH_FACTOR_MAX;
-pub use leases::{ENDED_KEPT_MAX, LeaseFacts, RELEASES_PER_EVENT_MAX};
+pub use leases::LeaseFacts;
 
 /// The greatest revision of a valid table, far from the end of the numbers.
 const REVISION_MAX: u64 = 1 << 63;

@@ -187,7 +187,7 @@ async fn unpublished_events_are_not_sent() {
 #[tokio::test]
 async fn a_stalled_node_says_so_and_a_stopped_one_ends_the_watch() {
     let (watches, leader_status) = node(1, 50);
-    let mut watch = watches.from_state(Table::default(), Filter::default(), false);
+    let mut watch = watches.after_state(Table::default(), Filter::default(), false);
     let received = watch.next().await.unwrap().event;
     assert_eq!(received, WatchEvent::Progress { quorum: Some(true) });
     leader_status.send_replace(LeaderStatus { has_quorum: false, is_stalled: true, stalls: 1 });

@@ -12,7 +12,8 @@ use quorate_api::{
 
 use crate::raft::snapshot_format::{self, SnapshotContent};
 use crate::raft::step::Step;
-use crate::raft::table::{ENDED_KEPT_MAX, Events, LeaseEvent, RELEASES_PER_EVENT_MAX, Table};
+use crate::raft::table::leases::{ENDED_KEPT_MAX, RELEASES_PER_EVENT_MAX};
+use crate::raft::table::{Events, LeaseEvent, Table};
 
 fn action() -> impl Strategy<Value = Action> {
     let key = || prop_oneof![Just("a"), Just("b"), Just("c")];
