@@ -61,6 +61,7 @@ pub mod watch;
 #[cfg(test)]
 mod tests;
 
+#[cfg(feature = "flaws")]
 pub use leadership::Timing;
 pub use log::durable::RaftStartError;
 pub use node::{RaftConfig, RaftNode};
