@@ -1,0 +1,358 @@
+//! A bounded history of events and its readers, for both modes.
+//!
+//! Events are in one ring buffer, numbered without gaps. A [`Reader`] has only the number of its
+//! next event, so that a slow reader delays nobody. A writer wakes only the readers that want the
+//! event. The more readers an event wakes, the longer each waits before its next wakeup, and then
+//! takes all that has come since (protocol M4).
+//!
+//! The first reader that sends an event encodes it, and all others copy those bytes. A reader that
+//! cannot keep up with the writers skips its backlog.
+//!
+//! This file has the ring buffer. Read the others in this order:
+//!
+//! - [`marks`]: how a writer finds and wakes the readers that want an event
+//! - [`reader`]: a reader's position, its pauses, and when it has fallen too far behind
+
+mod marks;
+mod reader;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use quorate_api::memory::{AGELESS_BYTES, HistoryAge};
+use quorate_api::{Change, ChangeSet, Name, Subject};
+use tokio::time::Instant;
+
+use self::marks::Readers;
+pub use self::reader::{FollowError, Reader};
+use crate::registry::EncodedMessage;
+
+/// The history of events. Clones share it.
+#[derive(Debug)]
+pub struct Feed<E> {
+    ring: Arc<Mutex<Ring<E>>>,
+    readers: Arc<Mutex<Readers>>,
+}
+
+/// An event in the history.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FeedEvent<E> {
+    pub number: u64,
+    pub content: Arc<E>,
+    /// The weight of the content.
+    weight: usize,
+    appended_at: Instant,
+    /// Empty until a reader sends the whole event, so that writers never pay for encoding.
+    encoded: OnceLock<Arc<EncodedMessage>>,
+}
+
+#[derive(Debug)]
+struct RingSlot<E> {
+    event: Arc<FeedEvent<E>>,
+    /// The event's part of the ring's weight: its content, and its encoding once there is one.
+    charged: usize,
+}
+
+#[derive(Debug)]
+struct Ring<E> {
+    events: VecDeque<RingSlot<E>>,
+    /// The number of the oldest event.
+    first: u64,
+    /// The number of the first event since the last restart.
+    began: u64,
+    len_max: usize,
+    weight: usize,
+    weight_max: usize,
+    weigh: fn(&E) -> usize,
+    age: HistoryAge,
+    /// The total weight of all events that were ever appended.
+    appended: u64,
+    /// The value of `appended` at the creation of each [`StatePin`], oldest first.
+    pins: BTreeMap<u64, u64>,
+}
+
+/// The error for an event that the history no longer has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Gone {
+    /// The number of the oldest event.
+    pub first: u64,
+    /// True if the history was restarted since then. Otherwise the reader was too slow.
+    pub replaced: bool,
+}
+
+/// Maximum number of events that a search examines while it keeps writers waiting.
+const SEARCH_LEN_MAX: u64 = 256;
+
+/// The size of an event without changes, and of a change without metas.
+const EVENT_BYTES: usize = 160;
+const CHANGE_BYTES: usize = 512;
+/// The size of an encoded message without its bytes.
+const ENCODED_BYTES: usize = 192;
+
+/// Returns about how many bytes an event takes in memory.
+fn event_size(event: &ChangeSet) -> usize {
+    let metas = |change: &Change| match change {
+        Change::Registered { entry, previous, .. } | Change::Updated { entry, previous, .. } => {
+            entry.meta.size() + previous.as_ref().map_or(0, |previous| previous.meta.size())
+        }
+        Change::Ended { entry, .. } | Change::Joined { entry } | Change::Left { entry, .. } => entry.meta.size(),
+        Change::LeaseExpired { .. } | Change::Conflict { .. } => 0,
+    };
+    EVENT_BYTES + event.changes.iter().map(|change| CHANGE_BYTES + metas(change)).sum::<usize>()
+}
+
+impl Feed<ChangeSet> {
+    /// Returns the empty history of a registry, for at most so many events and bytes.
+    pub fn of_events(len_max: usize, bytes_max: usize) -> Self {
+        Self::weighing(1, len_max, bytes_max, event_size)
+    }
+
+    /// Makes appended events visible and wakes the readers that want them. A writer calls this
+    /// after it has published the state that the events led to.
+    pub fn publish(&self) {
+        let mut readers = self.readers();
+        let (first, next) = self.bounds();
+        let published = std::mem::replace(&mut readers.published, next);
+        if readers.is_empty() || published >= next {
+            return;
+        }
+        match self.read(published.max(first), usize::MAX) {
+            Ok(events) if published >= first => {
+                (published..).zip(&events).for_each(|(number, event)| readers.mark(number, event));
+            }
+            // The ring has dropped events before readers saw them. The readers must notice.
+            Ok(_) | Err(_) => readers.mark_all(published),
+        }
+    }
+
+    /// Returns whether the history has all events with these numbers, and none of them changes a
+    /// wanted name.
+    pub fn is_unchanged(&self, mut numbers: Range<u64>, wants: &dyn Fn(&Name) -> bool) -> bool {
+        let is_wanted = |change: &Change| matches!(change.subject(), Some(Subject::Name(name)) if wants(name));
+        while numbers.start < numbers.end {
+            let ring = self.ring();
+            if numbers.start < ring.first || numbers.end > ring.next() {
+                return false;
+            }
+
+            let end = numbers.end.min(numbers.start + SEARCH_LEN_MAX);
+            let mut events = ring.events.range((numbers.start - ring.first) as usize..(end - ring.first) as usize);
+            if events.any(|slot| slot.event.content.changes.iter().any(is_wanted)) {
+                return false;
+            }
+            numbers.start = end;
+        }
+        // A range that begins after its end comes from a node that is ahead of this one.
+        numbers.start == numbers.end
+    }
+}
+
+impl<E> Clone for Feed<E> {
+    fn clone(&self) -> Self {
+        Self { ring: self.ring.clone(), readers: self.readers.clone() }
+    }
+}
+
+impl<E> Feed<E> {
+    /// Returns an empty history whose next event has this number. It keeps at most `len_max`
+    /// events, but at least one.
+    pub fn new(next: u64, len_max: usize) -> Self {
+        Self::weighing(next, len_max, usize::MAX, |_| 0)
+    }
+
+    /// Returns an empty history that also limits the total weight of its events. The last event is
+    /// kept whatever its weight.
+    pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
+        let (events, len_max, age) = (VecDeque::new(), len_max.max(1), HistoryAge::default());
+        let ring = Ring {
+            events,
+            first: next,
+            began: next,
+            len_max,
+            weight: 0,
+            weight_max,
+            weigh,
+            age,
+            appended: 0,
+            pins: BTreeMap::new(),
+        };
+        Self { ring: Arc::new(Mutex::new(ring)), readers: Arc::new(Mutex::new(Readers::new(next))) }
+    }
+
+    fn ring(&self) -> MutexGuard<'_, Ring<E>> {
+        self.ring.lock().expect("no panic while held")
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Readers> {
+        self.readers.lock().expect("no panic while held")
+    }
+
+    /// Appends events. Readers see them after [`publish`](Self::publish).
+    pub fn append(&self, events: impl IntoIterator<Item = E>) {
+        let appended_at = Instant::now();
+        let mut ring = self.ring();
+        for event in events {
+            let weight = (ring.weigh)(&event);
+            ring.weight += weight;
+            ring.appended += weight as u64;
+
+            let content = Arc::new(event);
+            let event = FeedEvent { number: ring.next(), content, weight, appended_at, encoded: OnceLock::new() };
+            ring.events.push_back(RingSlot { event: Arc::new(event), charged: weight });
+            ring.trim();
+        }
+    }
+
+    /// Adds to the weight of an event, unless the history has dropped the event meanwhile.
+    fn charge(&self, event: &Arc<FeedEvent<E>>, weight: usize) {
+        let mut ring = self.ring();
+        let slot = event.number.checked_sub(ring.first).and_then(|at| ring.events.get_mut(at as usize));
+        if let Some(slot) = slot.filter(|slot| Arc::ptr_eq(&slot.event, event)) {
+            slot.charged += weight;
+            ring.weight += weight;
+            ring.trim();
+        }
+    }
+
+    /// Drops the events that are too old. To be called at least once a second, with the time of any
+    /// one clock.
+    pub fn expire(&self, now_ms: u64) {
+        let mut ring = self.ring();
+        let next = ring.next();
+        let first_young = ring.age.first_young(now_ms, next);
+        while ring.first < first_young && ring.weight > AGELESS_BYTES {
+            ring.drop_oldest();
+        }
+    }
+
+    /// Returns the total weight of the events.
+    pub fn weight(&self) -> usize {
+        self.ring().weight
+    }
+
+    /// Removes all events and continues with this number, after the whole state was replaced.
+    pub fn restart(&self, next: u64) {
+        let mut ring = self.ring();
+        ring.events.clear();
+        // The new state shares nothing with the copies that watches hold.
+        ring.appended += u64::from(u32::MAX);
+        (ring.first, ring.began, ring.weight) = (next, next, 0);
+        drop(ring);
+        let mut readers = self.readers();
+        readers.published = next;
+        readers.mark_all(0);
+    }
+
+    /// Returns the numbers of the oldest event and of the next one.
+    pub fn bounds(&self) -> (u64, u64) {
+        let ring = self.ring();
+        (ring.first, ring.next())
+    }
+
+    /// Returns up to `max` events from this number on.
+    pub fn read(&self, from: u64, max: usize) -> Result<Vec<Arc<E>>, Gone> {
+        let events = self.read_within(from, max, usize::MAX)?;
+        Ok(events.into_iter().map(|event| event.content.clone()).collect())
+    }
+
+    /// Returns up to `max` events whose weight is within a limit, but the first one in any case.
+    fn read_within(&self, from: u64, max: usize, weight_max: usize) -> Result<Vec<Arc<FeedEvent<E>>>, Gone> {
+        let ring = self.ring();
+        // A number after the end is from before a restart.
+        if !(ring.first..=ring.next()).contains(&from) {
+            return Err(Gone { first: ring.first, replaced: from < ring.began || from > ring.next() });
+        }
+        let mut events = Vec::new();
+        let mut weight = 0;
+        for slot in ring.events.iter().skip((from - ring.first) as usize).take(max) {
+            weight += slot.charged;
+            if weight > weight_max && !events.is_empty() {
+                break;
+            }
+            events.push(slot.event.clone());
+        }
+        Ok(events)
+    }
+
+    /// Notes that a reader holds a copy of the present state, until the result is dropped.
+    pub fn pin_state(&self) -> StatePin<E> {
+        let mut ring = self.ring();
+        let id = ring.pins.last_key_value().map_or(0, |(last, _)| last + 1);
+        let appended = ring.appended;
+        ring.pins.insert(id, appended);
+        StatePin { feed: self.clone(), id }
+    }
+}
+
+/// A reader's copy of the state. It costs nothing at first, but keeps alive what events replace.
+pub struct StatePin<E> {
+    feed: Feed<E>,
+    id: u64,
+}
+
+impl<E> StatePin<E> {
+    /// Returns the weight of the events between this copy and the next younger one. Copies share
+    /// the rest, so the sum over all of them counts each replaced entry once.
+    pub fn replaced_weight(&self) -> usize {
+        let ring = self.feed.ring();
+        let until = ring.pins.range(self.id + 1..).next().map_or(ring.appended, |(_, appended)| *appended);
+        usize::try_from(until - ring.pins[&self.id]).unwrap_or(usize::MAX)
+    }
+}
+
+impl<E> Drop for StatePin<E> {
+    fn drop(&mut self) {
+        self.feed.ring().pins.remove(&self.id);
+    }
+}
+
+impl<E> Ring<E> {
+    fn next(&self) -> u64 {
+        self.first + self.events.len() as u64
+    }
+
+    /// Drops the oldest events until the ring is within its limits.
+    fn trim(&mut self) {
+        while self.events.len() > self.len_max || (self.weight > self.weight_max && self.events.len() > 1) {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        let gone = self.events.pop_front().expect("only events have weight");
+        self.weight -= gone.charged;
+        self.first += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_an_event_that_is_gone_is_an_error() {
+        let feed = Feed::new(5, 3);
+        feed.append(["e", "f", "g", "h"]);
+        assert_eq!(feed.bounds(), (6, 9));
+        assert_eq!(feed.read(5, 10), Err(Gone { first: 6, replaced: false }));
+        assert_eq!(feed.read(7, 10).unwrap().iter().map(|e| **e).collect::<Vec<_>>(), ["g", "h"]);
+        assert_eq!(feed.read(9, 10), Ok(Vec::new()));
+        feed.restart(100);
+        assert_eq!(feed.read(9, 10), Err(Gone { first: 100, replaced: true }));
+        assert_eq!(feed.read(101, 10), Err(Gone { first: 100, replaced: true }));
+    }
+
+    #[test]
+    fn heavy_events_shorten_the_history_but_the_last_one_is_kept() {
+        let feed = Feed::weighing(1, 100, 10, |text: &&str| text.len());
+        feed.append(["aaaa", "bbbb", "cc"]);
+        assert_eq!(feed.bounds(), (1, 4));
+        feed.append(["d"]);
+        assert_eq!(feed.bounds(), (2, 5));
+        feed.append(["heavier than all"]);
+        assert_eq!(feed.bounds(), (5, 6));
+        feed.append(["f"]);
+        assert_eq!(feed.bounds(), (6, 7));
+    }
+}

@@ -1,0 +1,214 @@
+//! A reader of the history: its position, its pauses between wakeups, and its lag (protocol M4).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_api::{Change, ChangeSet, Filter, Position, WatchEvent, WatchMessage, event};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use super::marks::{Mark, NONE};
+use super::{ENCODED_BYTES, Feed, FeedEvent, Gone, SEARCH_LEN_MAX};
+use crate::registry::{EncodedMessage, WatchItem};
+
+/// The pause between two wakeups of a reader, for each reader that was woken with it. Each wakeup
+/// takes time from the writers.
+const PAUSE_PER_READER: Duration = Duration::from_micros(150);
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The bytes of events that a reader takes at once. A stalled reader keeps them alive after the
+/// history has dropped them.
+const READ_BYTES_MAX: usize = 64 * 1024;
+/// The time by which a reader may fall behind, compared with the smallest lag that it has had.
+const LAG_MAX: Duration = Duration::from_secs(1);
+/// The weight of a backlog that is delivered however late it is, as after a pause of the process.
+const SMALL_BACKLOG_BYTES: usize = 128 * 1024;
+/// Events that follow a reader's next event within this time count as one burst, such as a batch.
+const BURST_TIME: Duration = Duration::from_millis(100);
+/// The time between two measurements of a late reader's backlog, each of which is a search.
+const BACKLOG_CHECK_PERIOD: Duration = Duration::from_millis(250);
+
+/// The reason why a watch cannot continue with its next event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FollowError {
+    /// The watcher has to read the state again, and continues at the end of the history.
+    Resync,
+    /// The history has moved on before the watcher had read what it asked for at its start.
+    Overflow,
+}
+
+/// A reader of the events that a filter wants.
+pub struct Reader {
+    feed: Feed<ChangeSet>,
+    filter: Filter,
+    mark: Arc<Mark>,
+    /// The number of the next event to read.
+    next: u64,
+    /// The number after the last event that was published when the reader last checked.
+    end: u64,
+    /// Until then the reader is not woken again.
+    pause_ends: Instant,
+    /// The number of the first event that was published after the reader's creation. A watcher
+    /// reads earlier events only because it has asked for them, so they do not count as late.
+    first_live: u64,
+    /// The smallest lag so far. None until the watcher has read the state or the history that it
+    /// asked for. A large state leaves a large lag, and a resync for that would repeat forever.
+    least_lag: Option<Duration>,
+    backlog_check_due: Instant,
+}
+
+impl Feed<ChangeSet> {
+    /// Returns a reader that begins with the next event.
+    pub fn reader(&self, filter: &Filter) -> Reader {
+        let mark = Arc::new(Mark { first: AtomicU64::new(NONE), crowd: AtomicUsize::new(1), notify: Notify::new() });
+        let mut readers = self.readers();
+        readers.each(filter, |marks| marks.push(mark.clone()));
+        let next = readers.published;
+        drop(readers);
+
+        let now = Instant::now();
+        Reader {
+            feed: self.clone(),
+            filter: filter.clone(),
+            mark,
+            next,
+            end: next,
+            pause_ends: now,
+            first_live: next,
+            least_lag: None,
+            backlog_check_due: now,
+        }
+    }
+}
+
+impl Reader {
+    /// Returns the number of the next event to read.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// Continues with the event of this number.
+    pub fn seek(&mut self, next: u64) {
+        if next == self.next {
+            return;
+        }
+        let readers = self.feed.readers();
+        (self.next, self.end) = (next, next);
+        // The filter was not checked against events that were published before.
+        if next < readers.published {
+            self.mark.wants(next, 1);
+        }
+    }
+
+    /// Skips published events that are not wanted, if all events before them were read.
+    pub fn skip(&mut self) {
+        if self.next < self.end {
+            return;
+        }
+        let readers = self.feed.readers();
+        let first = self.mark.first.swap(NONE, Ordering::AcqRel);
+        self.end = self.next.max(readers.published);
+        self.next = self.next.max(first.min(self.end));
+    }
+
+    /// Returns up to `max` published events. Not all of them are wanted.
+    pub fn read(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, Gone> {
+        self.skip();
+        if self.next == self.end {
+            return Ok(Vec::new());
+        }
+        let events = self.feed.read_within(self.next, max.min((self.end - self.next) as usize), READ_BYTES_MAX)?;
+        self.next += events.len() as u64;
+        Ok(events)
+    }
+
+    /// Returns events as [`read`](Self::read) does, unless the watcher has fallen too far behind
+    /// (protocol M4).
+    pub fn follow(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
+        let events = match self.read(max) {
+            Ok(events) => events,
+            Err(Gone { replaced: false, .. }) if self.least_lag.is_none() => return Err(FollowError::Overflow),
+            Err(_) => return Err(FollowError::Resync),
+        };
+        if events.first().is_some_and(|oldest| oldest.number < self.first_live) {
+            return Ok(events);
+        }
+
+        let now = Instant::now();
+        let lag = events.first().map_or(Duration::ZERO, |oldest| now - oldest.appended_at);
+        let least_lag = self.least_lag.map_or(lag, |least| least.min(lag));
+        self.least_lag = Some(least_lag);
+        if lag > least_lag + LAG_MAX && now >= self.backlog_check_due {
+            self.backlog_check_due = now + BACKLOG_CHECK_PERIOD;
+            if self.has_large_backlog(now - lag + BURST_TIME) {
+                return Err(FollowError::Resync);
+            }
+        }
+        Ok(events)
+    }
+
+    /// Returns whether the wanted part of the unread events that were appended after this time
+    /// exceeds [`SMALL_BACKLOG_BYTES`].
+    fn has_large_backlog(&self, after: Instant) -> bool {
+        let is_wanted = |change: &&Change| change.subject().is_some_and(|subject| self.filter.wants(subject));
+        let (_, end) = self.feed.bounds();
+        let mut backlog = 0;
+        for from in (self.next..end).step_by(SEARCH_LEN_MAX as usize) {
+            let Ok(events) = self.feed.read_within(from, SEARCH_LEN_MAX as usize, usize::MAX) else { return true };
+            for event in events.iter().filter(|event| event.appended_at > after) {
+                let changes = &event.content.changes;
+                backlog += event.weight / changes.len().max(1) * changes.iter().filter(is_wanted).count();
+            }
+            if backlog > SMALL_BACKLOG_BYTES {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Skips all events in the history, for a watcher that is sent `resync`.
+    pub fn seek_to_end(&mut self) {
+        self.seek(self.feed.bounds().1);
+        self.least_lag = Some(Duration::ZERO);
+    }
+
+    /// Returns the message with the wanted changes of an event, if it has any. `position` returns
+    /// the position after the event, which has to be the same for all readers.
+    pub fn select(&self, event: &Arc<FeedEvent<ChangeSet>>, position: impl FnOnce() -> Position) -> Option<WatchItem> {
+        let wanted = self.filter.apply(&event.content)?;
+        let is_whole = Arc::ptr_eq(&wanted, &event.content);
+        let message = || WatchMessage { event: WatchEvent::Change(wanted), position: Some(position()) };
+        if !is_whole {
+            return Some(WatchItem::Own(message()));
+        }
+
+        let encoded = event.encoded.get_or_init(|| {
+            let message = message();
+            // The copy has no spare capacity, which the history would keep without counting it.
+            let bytes = Bytes::copy_from_slice(&event::message(&message));
+            self.feed.charge(event, ENCODED_BYTES + bytes.len());
+            Arc::new(EncodedMessage { message, bytes })
+        });
+        Some(WatchItem::Shared(encoded.clone()))
+    }
+
+    /// Waits until there may be a new event. A cancelled call loses nothing.
+    pub async fn changed(&mut self) {
+        // Even a sleep of no time would wait for the next tick of the timer.
+        if self.pause_ends > Instant::now() {
+            sleep_until(self.pause_ends).await;
+        }
+        self.mark.notify.notified().await;
+        let crowd = u32::try_from(self.mark.crowd.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+        self.pause_ends = Instant::now() + PAUSE_PER_READER.saturating_mul(crowd).clamp(PAUSE_MIN, PAUSE_MAX);
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let mark = &self.mark;
+        self.feed.readers().each(&self.filter, |marks| marks.retain(|other| !Arc::ptr_eq(other, mark)));
+    }
+}
