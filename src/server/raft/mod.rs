@@ -5,6 +5,7 @@
 //! - [`registry`]: what callers see, and how a call gets to the leader
 //! - [`forward`]: requests from a follower to the leader
 //! - [`batcher`]: makes few batches of many calls
+//! - [`admission`]: what the leader checks before it proposes a step
 //! - [`backlog`]: limits what is proposed and not applied yet
 //! - [`propose`]: writes commands to the Raft log
 //! - [`log`]: keeps the log in memory and on disk
@@ -28,6 +29,7 @@
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
 
+mod admission;
 pub mod backlog;
 pub mod backup;
 pub mod batcher;

@@ -1,0 +1,122 @@
+//! The checks that the leader makes before it proposes a step: room in the backlog, in memory and
+//! on the disks of a quorum, and the cluster version.
+
+use openraft::async_runtime::WatchReceiver;
+use quorate_api::{Action, FailureReason};
+use tokio::time::{Instant, sleep};
+
+use super::backlog::{BACKLOG_BYTES_MAX, ProposalPermit};
+use super::disk_budget::DiskRoom;
+use super::forward::NOT_LEADER;
+use super::leadership::KnownLeader;
+use super::registry::RaftRegistry;
+use super::table::GROWTH_FACTOR_MAX;
+use super::types::{Proposal, version_of};
+use crate::registry::CommandFailure;
+use crate::room::{Growth, Reservation, TableLimits, TableUsage};
+
+impl RaftRegistry {
+    /// Admits a proposal to the log, or rejects it as not applied.
+    pub(super) async fn admit_to_log(
+        &self,
+        proposal: &Proposal,
+        deadline: Instant,
+    ) -> Result<ProposalPermit, CommandFailure> {
+        let room = self.reserve_room(proposal)?;
+        match self.backlog.try_reserve(proposal) {
+            Some(permit) if self.disk.may_append() => return Ok((permit, room)),
+            Some(_) | None => drop(room),
+        }
+        let term = self.leadership.current().1;
+        let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
+        let reserving = async {
+            let permit = self.backlog.reserve(proposal).await;
+            self.disk.wait_to_append().await;
+            permit
+        };
+        let waiting = Box::pin(async {
+            tokio::select! {
+                biased;
+                () = self.leadership.replaced(term) => Err(NOT_LEADER),
+                permit = reserving => Ok(permit),
+                () = sleep(time_limit) => Err(CommandFailure::NotApplied(FailureReason::Overloaded)),
+            }
+        });
+        let permit = waiting.await;
+        // The table may have grown meanwhile, or a disk may have filled up.
+        let room = self.reserve_room(proposal)?;
+        Ok((permit?, room))
+    }
+
+    /// Computes the room of a quorum, so that each command does not have to.
+    pub(super) fn refresh_quorum_room(&self) {
+        let room = self.leadership.quorum_room(Some(self.disk.state().room));
+        *self.quorum_room.lock().expect("no panic while held") = room;
+        if self.leadership.leader() != KnownLeader::ThisNode {
+            // The followers' reports would be out of date when this node leads again.
+            self.contacts.forget_rooms();
+        }
+    }
+
+    fn disk_room(&self) -> DiskRoom {
+        // The room of a quorum is unknown during an outage, and for one heartbeat after it.
+        self.quorum_room.lock().expect("no panic while held").unwrap_or_else(|| self.disk.state().room)
+    }
+
+    /// Returns the usage of the table, and its limits as far as this node knows them.
+    pub(crate) fn room(&self) -> (TableUsage, TableLimits) {
+        // Only a leader knows the disks of the others.
+        let leads = self.leadership.leader() == KnownLeader::ThisNode;
+        let disk = if leads { self.disk_room() } else { self.disk.state().room };
+        (self.view.now().table.usage(), disk.restrict(TableLimits::of_memory(self.budget.table())))
+    }
+
+    /// Shows the usage to the admission, once this node has the data that it had before its start.
+    pub(crate) fn observe_usage(&self, tenants: usize) {
+        if self.is_recovered(&self.view.now()) && self.leadership.staleness().is_some() {
+            let (usage, limits) = self.room();
+            self.admission.observe(&usage, limits, tenants);
+        }
+    }
+
+    /// Rejects a step for which the memory, or the disks of a quorum, have no room. Only the leader
+    /// checks, before it proposes, so replicas never differ (protocol M2 and S4).
+    fn reserve_room(&self, proposal: &Proposal) -> Result<Option<Reservation>, CommandFailure> {
+        let table = &self.view.now().table;
+        let room = self.disk_room();
+        let limits = room.restrict(TableLimits::of_memory(self.budget.table()));
+        // The step need not be decoded if not even a whole backlog could reach the reserve.
+        if table.bytes() + GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX < limits.unreserved() {
+            return Ok(None);
+        }
+        let step = proposal.decode().map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
+        let actions = step.commands().iter().map(|command| &command.action);
+        let reserved = match room {
+            DiskRoom::Deletes if actions.clone().all(is_delete) => Ok(None),
+            DiskRoom::Full | DiskRoom::Deletes => Err(FailureReason::Full),
+            DiskRoom::Table(_) => {
+                let growth = Growth::of(actions, step.credential(), table);
+                self.admission.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
+            }
+        };
+        reserved.map_err(CommandFailure::NotApplied)
+    }
+
+    /// Refuses a step that some member may be unable to apply (protocol V2).
+    pub(super) fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
+        // By the end of the log: a new leader may not have applied the upgrade yet.
+        let allowed = || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
+        if proposal.version() > 1 && proposal.version() > allowed() {
+            let why = "this needs a higher cluster version: quorate cluster upgrade";
+            return Err(CommandFailure::NotApplied(FailureReason::Internal(why.to_owned())));
+        }
+        Ok(())
+    }
+}
+
+fn is_delete(action: &Action) -> bool {
+    match action {
+        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => true,
+        Action::Register { .. } | Action::Join { .. } | Action::CreateLease { .. } => false,
+    }
+}
