@@ -83,7 +83,8 @@ impl Pair {
     }
 
     fn step<T>(&mut self, node: NodeId, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
-        let (now, mut effects) = (self.now(), Effects::new());
+        let now = self.now();
+        let mut effects = Effects::new();
         let core = &mut self.nodes[node as usize - 1];
         let began = Instant::now();
         let result = core.step(now, &mut effects, work);
@@ -140,7 +141,8 @@ impl Pair {
     }
 
     fn report(&mut self, what: &str) {
-        let (steps, longest) = (std::mem::take(&mut self.steps), std::mem::take(&mut self.longest));
+        let steps = std::mem::take(&mut self.steps);
+        let longest = std::mem::take(&mut self.longest);
         self.longest_of_all = self.longest_of_all.max(longest);
         let names = self.nodes.each_ref().map(|core| core.status(self.now()).names);
         println!("{what:<48} {steps:>9} steps, the longest {longest:>8.1?}; names {} and {}", names[0], names[1]);
@@ -203,7 +205,8 @@ fn departures() -> Duration {
     pair.link(false);
     // Node 2 has to end the timers of node 1 once they have run out.
     for node in [1, 2] {
-        let (members, removed) = (BTreeSet::from([node]), BTreeSet::from([3 - node]));
+        let members = BTreeSet::from([node]);
+        let removed = BTreeSet::from([3 - node]);
         pair.step(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
     }
     pair.run(670_000);

@@ -66,7 +66,8 @@ async fn worker(client: Client, me: &'static str, record: Arc<Record>) -> Result
     let election = Election::new(&client, JOB, me)?.ttl(TTL);
     loop {
         let held = election.campaign().await?;
-        let (token, begun) = (held.token(), BootInstant::now());
+        let token = held.token();
+        let begun = BootInstant::now();
         println!("{me} holds {JOB}, token {token}");
         let mut acted = begun;
         // Asked before each step, and right even after the process or machine has slept.

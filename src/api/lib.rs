@@ -6,7 +6,8 @@
 //! ```
 //! use quorate_api::{Action, Meta, Name, Owner, write};
 //!
-//! let (name, owner) = ("scheduler".parse::<Name>()?, "alice".parse::<Owner>()?);
+//! let name = "scheduler".parse::<Name>()?;
+//! let owner = "alice".parse::<Owner>()?;
 //! assert!("".parse::<Name>().is_err());
 //!
 //! // The body of `PUT /v1/cp/names/scheduler`.

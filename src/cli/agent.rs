@@ -154,7 +154,8 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
         BindError::Consul(..) => anyhow!("{error}; choose another address with --consul, or pass --consul off"),
         BindError::Registrations(_) => anyhow!("{error}; --registrations chooses another file"),
     })?;
-    let (dns, consul) = (agent.dns_addresses(), agent.consul_address());
+    let dns = agent.dns_addresses();
+    let consul = agent.consul_address();
     if dns.iter().chain(&consul).any(|address| !address.ip().is_loopback()) {
         tracing::warn!("the agent listens beyond loopback, without TLS: all who reach it can read its copy");
     }

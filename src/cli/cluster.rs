@@ -160,7 +160,8 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         None if status.quorum => "no leader".to_owned(),
         None => format!("node {} cannot reach a majority", status.node),
     };
-    let (cluster, version) = (&status.cluster, status.cluster_version);
+    let cluster = &status.cluster;
+    let version = status.cluster_version;
     print(&format!("cluster {cluster}, version {version}, seen from node {} ({})", status.node, status.release));
     if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
         print("all nodes speak a newer version: once you need no way back, run quorate cluster upgrade");
@@ -236,7 +237,8 @@ fn explain_unsure(status: &ClusterStatus) -> Option<String> {
         several => format!("nodes {} are", several.join(", ")),
     };
     let is_reached = |state| !matches!(state, PeerState::Down | PeerState::Unknown);
-    let (reached, all) = (status.nodes.iter().filter(|node| is_reached(node.state)).count(), status.nodes.len());
+    let reached = status.nodes.iter().filter(|node| is_reached(node.state)).count();
+    let all = status.nodes.len();
     let why = match 2 * reached > all {
         true => "as is normal for 10 s after a start, a pause or a cut".to_owned(),
         false => format!("with only {reached} of {all} servers in reach"),

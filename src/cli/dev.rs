@@ -137,7 +137,8 @@ impl DevArgs {
 
     fn suggest(&self, ids: &[u16]) {
         let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return };
-        let (first_url, last_url) = (self.url(*first), self.url(*last));
+        let first_url = self.url(*first);
+        let last_url = self.url(*last);
         println!("\nTry:");
         println!("  quorate register hello --owner me --endpoints {first_url}");
         println!("  quorate whereis hello --endpoints {last_url}");

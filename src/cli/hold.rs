@@ -104,7 +104,8 @@ pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
         Ok(lease) => lease,
         Err(error) => return report(&error),
     };
-    let (id, ttl_ms) = (lease.id(), lease.ttl().as_millis() as u64);
+    let id = lease.id();
+    let ttl_ms = lease.ttl().as_millis() as u64;
     match format {
         Format::Json => print_json(&lease::created(&id, ttl_ms, ttl_ms)),
         Format::Text => STDOUT.line(&format!("lease {id}, {ttl_ms} ms")),

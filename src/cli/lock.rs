@@ -286,7 +286,8 @@ async fn run_command(
     let mut program = ChildProgram::start(&args.command, Some(token), Some(deadline(held, args.ttl)), signals).await?;
     let mut extensions = interval(args.ttl / EXTENSIONS);
     extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut lost, mut why) = (pin!(held.lost()), None);
+    let mut lost = pin!(held.lost());
+    let mut why = None;
     loop {
         tokio::select! {
             end = program.ended() => {

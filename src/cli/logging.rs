@@ -154,7 +154,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for Repeats {
     }
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
         // Debug lines are for finding bugs: none may be missing.
         if level > Level::INFO || [SUMMARY, STATE_CHANGES, AUDIT].contains(&target) {
             return true;

@@ -241,7 +241,9 @@ pub(super) fn print_refusal(refusal: &Refusal, subject: &str, format: Format) ->
         (Format::Text, Some(entry)) => {
             // The lease matters, because the same owner may have the name by another lease.
             let lease = entry.lease.as_ref().map_or("no lease".to_owned(), |lease| format!("lease {lease}"));
-            let (holder, token, revision) = (entry.holder_text(), entry.token, &entry.revision);
+            let holder = entry.holder_text();
+            let token = entry.token;
+            let revision = &entry.revision;
             eprintln!("refused, {}: {subject} is {holder}'s, token {token}, revision {revision}, {lease}", row.text);
         }
         (Format::Text, None) => eprintln!("{}: {subject}", row.text.replace('_', " ")),

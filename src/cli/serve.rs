@@ -45,7 +45,8 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     super::keep_files_private();
     let runtime = super::runtime()?;
     let done = runtime.block_on(async {
-        let (exit_with_stdin, drain) = (config.exit_with_stdin, config.drain);
+        let exit_with_stdin = config.exit_with_stdin;
+        let drain = config.drain;
         for warning in config.warnings() {
             STDERR.line(&format!("warning: {warning}"));
         }

@@ -192,7 +192,9 @@ fn run(program: &impl Program, shared: &Shared) -> std::io::Result<Option<ExitSt
         }
         let mut child = command.spawn()?;
         let pid = Pid::from_child(&child);
-        (state.stdin, state.pid, state.paused) = (child.stdin.take(), Some(pid), false);
+        state.stdin = child.stdin.take();
+        state.pid = Some(pid);
+        state.paused = false;
         (child, pid)
     };
     if let Some(stderr) = child.stderr.take() {

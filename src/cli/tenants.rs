@@ -98,7 +98,8 @@ fn print_usage(usage: &UsageBody) {
 fn describe_registry(mode: Mode, usage: &RegistryUsage) -> Vec<String> {
     let share =
         |bytes: u64| (bytes * 100).checked_div(usage.limit_bytes).map_or("-".to_owned(), |it| format!("{it} %"));
-    let (used, limit) = (size(usage.used_bytes), size(usage.limit_bytes));
+    let used = size(usage.used_bytes);
+    let limit = size(usage.limit_bytes);
     let mut heading = format!("{mode}: {used} of {limit} ({})", share(usage.used_bytes));
     if usage.garbage_bytes > 0 {
         heading += &format!(", and {} of garbage that does not count", size(usage.garbage_bytes));

@@ -50,7 +50,9 @@ pub(super) struct WatchArgs {
 
 /// Prints changes until a signal comes.
 pub(super) fn run(args: WatchArgs) -> anyhow::Result<Exit> {
-    let (format, count, initial) = (args.connect.format(), args.count, args.initial);
+    let format = args.connect.format();
+    let count = args.count;
+    let initial = args.initial;
     connect::run(watch(args).map(|watch| async move {
         tokio::select! {
             exit = print_updates(watch, format, count, initial) => Ok(exit),
@@ -62,7 +64,8 @@ pub(super) fn run(args: WatchArgs) -> anyhow::Result<Exit> {
 fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
     let client = reporting_client(&args.connect)?;
     let after = args.after.map(|text| Position::parse(args.connect.mode, &text)).transpose()?;
-    let (names, name_prefixes) = (args.names, args.name_prefixes);
+    let names = args.names;
+    let name_prefixes = args.name_prefixes;
     let watch = client.watch(Filter { names, name_prefixes, groups: args.groups, group_prefixes: args.group_prefixes });
     Ok(match after {
         Some(after) => watch.after(after),

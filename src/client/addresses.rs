@@ -86,7 +86,8 @@ impl Host {
             let is_old = lookup.began.map_or(lookup.found.is_err(), |began| began.elapsed() >= age_max);
             let is_due = is_old && !lookup.is_running;
             if is_due {
-                (lookup.began, lookup.is_running) = (Some(Instant::now()), true);
+                lookup.began = Some(Instant::now());
+                lookup.is_running = true;
             }
             is_due
         };
@@ -138,7 +139,8 @@ pub(super) async fn connect_to_any(
     if let [only] = addresses {
         return world.connect(*only).await;
     }
-    let (mut untried, mut attempts) = (addresses.iter().copied(), JoinSet::new());
+    let mut untried = addresses.iter().copied();
+    let mut attempts = JoinSet::new();
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     loop {
         if let Some(address) = untried.next() {

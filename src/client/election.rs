@@ -80,8 +80,10 @@ pub enum HeldEntryLoss {
 impl Election {
     /// Makes a candidate, whose lease has a ttl of 10 s. Two candidates may have the same owner.
     pub fn new(client: &Client, name: impl IntoIdent<Name>, owner: impl IntoIdent<Owner>) -> Result<Self, Error> {
-        let (name, owner) = (ident(name)?, ident(owner)?);
-        let (meta, ttl) = (Meta::empty(), Duration::from_secs(10));
+        let name = ident(name)?;
+        let owner = ident(owner)?;
+        let meta = Meta::empty();
+        let ttl = Duration::from_secs(10);
         Ok(Self { client: client.clone(), name, owner, meta, ttl, is_single_grant: false })
     }
 
@@ -179,7 +181,8 @@ impl Election {
         // In `ap` there is no such timeout: it could end while all servers restart, and then this
         // candidate would take the name from a live holder.
         let timeout = (self.client.mode() == Mode::Cp).then(|| Instant::now() + WATCH_TIMEOUT);
-        let (mut absent_since, mut was_taken) = (None, false);
+        let mut absent_since = None;
+        let mut was_taken = false;
         loop {
             let until = timeout.or(absent_since.map(|since| since + RETURN_TIMEOUT));
             let update = tokio::select! {

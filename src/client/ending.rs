@@ -19,7 +19,8 @@ use super::search;
 /// Revokes a lease at all servers. Asks again as long as none of them answers, until the client's
 /// timeout.
 pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<EndTime, Error> {
-    let (deadline, mut backoff) = (Instant::now() + client.options().timeout, Backoff::default());
+    let deadline = Instant::now() + client.options().timeout;
+    let mut backoff = Backoff::default();
     let mut result = revoke_once(client, lease, deadline).await;
     loop {
         let pause = backoff.next(1, client.world());
@@ -83,9 +84,12 @@ async fn end_entry_at(
 /// Asks every server once to revoke a lease. Returns the best result: an end, else a refusal, else
 /// the failures of all servers.
 async fn revoke_once(client: &Client, lease: &LeaseId, deadline: Instant) -> Result<EndTime, Error> {
-    let (servers, action) = (client.servers().all(), Action::RevokeLease { lease: lease.clone(), by: None });
+    let servers = client.servers().all();
+    let action = Action::RevokeLease { lease: lease.clone(), by: None };
     let results = join_all(servers.iter().map(|at| execute_at(client, *at, &action, deadline))).await;
-    let (mut answers, mut unknown, mut not_applied) = (Vec::new(), Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut unknown = Vec::new();
+    let mut not_applied = Vec::new();
     for (at, result) in servers.into_iter().zip(results) {
         match result {
             Ok(reply) => answers.push(ended(reply)),

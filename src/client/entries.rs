@@ -122,7 +122,8 @@ impl Client {
         member: impl IntoIdent<Member>,
         token: impl Into<Option<Token>>,
     ) -> Result<EndTime, Error> {
-        let (group, member) = (ident(group)?, ident(member)?);
+        let group = ident(group)?;
+        let member = ident(member)?;
         ended(self.execute(&Action::Leave { group, member, token: token.into() }).await?)
     }
 

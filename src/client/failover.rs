@@ -509,7 +509,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_silent_server_does_not_use_up_the_time_of_the_others() {
-        let (all, half) = (Duration::from_secs(60), Duration::from_secs(30));
+        let all = Duration::from_secs(60);
+        let half = Duration::from_secs(30);
         let attempt = servers(3).attempts(all, Resend::Always, false).next().await.unwrap();
         assert!(attempt.timeout <= half && attempt.connect_timeout <= half);
         assert!(servers(1).attempts(all, Resend::Always, false).next().await.unwrap().timeout > half);

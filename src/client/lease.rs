@@ -162,7 +162,8 @@ impl Lease {
     /// Ends an entry that was registered or joined through this lease. In `ap` it is ended at all
     /// servers, as by [`Lease::close`].
     pub async fn release(&self, granted: &GrantedEntry) -> Result<EndTime, Error> {
-        let (renewer, Entry { holder, token, .. }) = (&self.renewer, &granted.entry);
+        let renewer = &self.renewer;
+        let Entry { holder, token, .. } = &granted.entry;
         let Some(state) = renewer.bindings().release(holder) else { return renewer.end(holder, *token).await };
         let end_here = async {
             // In `cp` a twin's membership has the token that this one had.
@@ -200,7 +201,8 @@ impl Lease {
 
     async fn revoke(&self) -> Result<EndTime, Error> {
         self.task.abort();
-        let (client, id) = (&self.renewer.client, self.id());
+        let client = &self.renewer.client;
+        let id = self.id();
         let is_replaced = self.renewer.recovery == Recovery::BindAgain;
         let is_lost = self.renewer.check_loss().is_some();
         let mut leases = self.renewer.bindings().with_former(&id);

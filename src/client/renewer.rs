@@ -84,7 +84,8 @@ impl NewLease {
         };
         let sent = client.world().now();
         let (reply, server) = client.create_lease_at(id.as_ref(), ttl).await?;
-        let (id, ttl) = (reply.value.lease, reply.value.ttl);
+        let id = reply.value.lease;
+        let ttl = reply.value.ttl;
         let standing = Standing::of(&reply.provenance);
         let unsure_server = (standing < Standing::Sure).then_some((server, standing));
         Ok(Self { id, ttl, validity: LeaseValidity::new(sent, ttl), unsure_server })
@@ -302,7 +303,8 @@ impl LeaseRenewer {
 
     /// Sends a keep-alive that asks about these tokens, and acts on the answer.
     async fn ask(&self, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
-        let (id, seen) = (self.id(), self.bindings().seen());
+        let id = self.id();
+        let seen = self.bindings().seen();
         let client = self.client.with_timeout(self.client.options().timeout.min(self.remaining()));
         let (reply, server) = client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
         let standing = Standing::of(&reply.provenance);
@@ -409,8 +411,8 @@ impl LeaseRenewer {
     async fn move_on(&self, from: Position, reason: impl Fn(&Reply<Answer>) -> Option<MoveReason>) -> bool {
         // Not a keep-alive, which would start a timer at every server.
         let query = Query::Lease { lease: self.id(), page: Page { limit: 1, ..Page::default() } };
-        let (servers, options) =
-            (self.client.servers(), CallOptions::with_timeout(SEARCH_TIMEOUT.min(self.remaining())));
+        let servers = self.client.servers();
+        let options = CallOptions::with_timeout(SEARCH_TIMEOUT.min(self.remaining()));
         let found = search::ask_others(servers, from, &query, &options, |reply| reason(reply).is_some()).await;
         let Some((reason, to)) = found.and_then(|(reply, to)| Some((reason(&reply)?, to))) else { return false };
         servers.move_on(from, to, reason);
@@ -443,7 +445,8 @@ impl LeaseRenewer {
         if self.check_loss().is_some() {
             return Ok(());
         }
-        let (lease, mut missing) = (self.id(), self.bindings().missing().into_iter());
+        let lease = self.id();
+        let mut missing = self.bindings().missing().into_iter();
         let mut repairs = FuturesUnordered::new();
         loop {
             for holder in missing.by_ref().take(REPAIRS_MAX - repairs.len()) {

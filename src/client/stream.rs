@@ -54,7 +54,8 @@ impl EventStream {
     ) -> Result<Self, Cause> {
         match caller.stream(prepared, timeout).await? {
             ResponseStart::Stream(body) => {
-                let (decoder, now) = (Decoder::new(event_len_max), Instant::now());
+                let decoder = Decoder::new(event_len_max);
+                let now = Instant::now();
                 Ok(Self { body, decoder, last_heard: now, probed: None, last_probe: now, probe: JoinSet::new() })
             }
             ResponseStart::Whole(whole) => Err(response::failure(mode, &whole)),
@@ -191,7 +192,8 @@ impl FailoverStream {
     /// Opens the stream at the present server. May be cancelled without loss.
     pub async fn open(&mut self, prepared: PreparedRequest) -> Result<(), Cause> {
         sleep_until(self.not_before).await;
-        let (mode, deadline) = (self.client.mode(), Instant::now() + self.client.options().timeout);
+        let mode = self.client.mode();
+        let deadline = Instant::now() + self.client.options().timeout;
         let caller = self.client.servers().caller(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let stream = EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?;
@@ -217,11 +219,14 @@ impl FailoverStream {
     /// sure one. If there is one, the stream breaks, and is opened there next. If there is none
     /// and the present server reaches no majority, the client reports that.
     pub fn start_search(&mut self, period: Duration) {
-        let (client, here, mut next) = (self.client.clone(), self.server, self.next_search);
+        let client = self.client.clone();
+        let here = self.server;
+        let mut next = self.next_search;
         self.stop_search();
         self.search.spawn(async move {
-            let (servers, probe, options) =
-                (client.servers(), search::probe(), CallOptions::with_timeout(SEARCH_TIMEOUT));
+            let servers = client.servers();
+            let probe = search::probe();
+            let options = CallOptions::with_timeout(SEARCH_TIMEOUT);
             loop {
                 sleep_until(next).await;
                 let reply = search::ask_one(servers, here, &probe, &options).await;
@@ -278,7 +283,8 @@ impl FailoverStream {
     pub fn change_server(&mut self) {
         self.close();
         if let Some(sure) = self.found.take() {
-            (self.server, self.origin.1) = (sure, MoveReason::Unsure);
+            self.server = sure;
+            self.origin.1 = MoveReason::Unsure;
             return;
         }
         self.server = self.client.servers().after(self.server);

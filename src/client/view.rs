@@ -123,8 +123,11 @@ mod tests {
     use super::*;
 
     fn entry(holder: Holder, token: u64) -> Entry {
-        let (meta, lease, since) = (Meta::empty(), Some("l".parse().unwrap()), UnixMillis(0));
-        let (token, revision) = (Token::Cp(token), Revision::Cp(token));
+        let meta = Meta::empty();
+        let lease = Some("l".parse().unwrap());
+        let since = UnixMillis(0);
+        let revision = Revision::Cp(token);
+        let token = Token::Cp(token);
         Entry { holder, meta, lease, token, revision, node: 1, since, hidden: false }
     }
 

@@ -56,6 +56,8 @@ impl Certainty {
         } else if !self.is_serving {
             self.sure_from_ms = now.ms;
         }
-        (self.updated_ms, self.is_serving, self.has_majority) = (now.ms, is_serving, has_majority);
+        self.updated_ms = now.ms;
+        self.is_serving = is_serving;
+        self.has_majority = has_majority;
     }
 }

@@ -52,7 +52,8 @@ impl HybridClock {
         let steady_ms = (self.last >> COUNTER_BITS) + now.ms.saturating_sub(self.at_ms);
         let is_ahead = steady_ms > now.wall_ms.saturating_add(ROUNDING_MS);
         let steady = if is_ahead { steady_ms << COUNTER_BITS } else { 0 };
-        (self.last, self.at_ms) = (stamp.max(steady), now.ms);
+        self.last = stamp.max(steady);
+        self.at_ms = now.ms;
         self.last
     }
 

@@ -171,13 +171,16 @@ impl CommandHandler<'_> {
         let mut entry = self.shown(holder).expect("the caller holds it").entry();
         // Of several grants of one holder each keeps its own token.
         let grant = self.leases.replica.map.grants.get(callers).expect("the caller holds it");
-        (entry.token, entry.lease) = (Token::Ap(grant.token()), grant.lease.clone());
-        (entry.node, entry.since) = (callers.run.node, grant.since);
+        entry.token = Token::Ap(grant.token());
+        entry.lease = grant.lease.clone();
+        entry.node = callers.run.node;
+        entry.since = grant.since;
         Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
     }
 
     fn grant(&mut self, holder: Holder, lease: Option<&LeaseId>, meta: &Meta, takes: Vec<OpId>) -> Executed {
-        let (replica, now) = (&mut *self.leases.replica, self.leases.now);
+        let replica = &mut *self.leases.replica;
+        let now = self.leases.now;
         let visibility = &replica.map.grants.visibility;
         let slot = replica.map.grants.slot(&holder);
         let hidden = slot.and_then(|slot| slot.hidden(visibility, &holder));

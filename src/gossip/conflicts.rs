@@ -146,7 +146,8 @@ impl Judge<'_> {
     /// Returns whether this node is the loser's home, or acts for a home that is down: it keeps the
     /// loser's lease, or is the lowest node where nobody does.
     fn is_mine_to_withdraw(&self, loser: &Grant) -> bool {
-        let (home, me) = (loser.id.run.node, self.replica.run);
+        let home = loser.id.run.node;
+        let me = self.replica.run;
         if self.contacts.liveness(home) != Liveness::Down {
             return home == me.node;
         }

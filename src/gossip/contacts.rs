@@ -205,7 +205,9 @@ impl PeerContacts {
                 peer.applied = VersionVector::default();
             }
             peer.liveness = if answering.is_some() { Liveness::CatchingUp } else { Liveness::Down };
-            (peer.returned_ms, peer.push_due_ms, peer.unanswered) = (now.ms, None, 0);
+            peer.returned_ms = now.ms;
+            peer.push_due_ms = None;
+            peer.unanswered = 0;
             self.side_epoch = self.side_epoch.wrapping_add(answering.is_some().into());
             changed.push(*node);
         }
@@ -368,7 +370,8 @@ impl PeerContacts {
         for node in heartbeats.iter().filter(|heartbeat| heartbeat.is_direct).map(|heartbeat| heartbeat.run.node) {
             match self.peers.get_mut(&node) {
                 Some(peer) if node == from => {
-                    (peer.answered_ms, peer.via) = (peer.answered_ms.max(Some(ping.sent_ms)), None);
+                    peer.answered_ms = peer.answered_ms.max(Some(ping.sent_ms));
+                    peer.via = None;
                     peer.says_sure = is_sure;
                 }
                 Some(peer) if !peer.answers_directly(now) => peer.via = Some(from),

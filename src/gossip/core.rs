@@ -163,7 +163,8 @@ impl Core {
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
         self.undecided.resolve_some(&mut self.replica, &self.contacts, now);
         self.replica.map.grants.recount_some();
-        let (timers, heartbeats) = (&mut self.replica.map.timers, &mut self.contacts.heartbeats);
+        let timers = &mut self.replica.map.timers;
+        let heartbeats = &mut self.contacts.heartbeats;
         heartbeats.forget(|run| timers.has_run(run), now);
         timers.forget_idle(|run| run == self.replica.run || heartbeats.silence_ms(run, now).is_some());
         self.sync(now).tick(effects);
@@ -427,7 +428,8 @@ impl Core {
             // A process that is starting lacks what its former process has confirmed.
             Message::AskApplied { read: Some(_) } if !self.is_serving() => {}
             Message::AskApplied { read } => {
-                let (version, side) = (self.version().clone(), self.contacts.side());
+                let version = self.version().clone();
+                let side = self.contacts.side();
                 effects.push(self.contacts.post(from, Message::Applied { read, version, side }));
             }
             Message::Applied { read: Some(read), version, .. } => {

@@ -53,7 +53,9 @@ impl EntryScan {
     pub fn page(&mut self, map: &ReplicatedMap, next: u64) -> Option<Vec<Entry>> {
         let range = self.ranges.get_mut(self.at)?;
         let after = range.pages.last().and_then(|(last, _)| last.clone());
-        let (mut entries, mut bytes, mut last) = (Vec::new(), 0, None);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
         for (looked, (key, slot)) in range.slots(&map.grants, after).enumerate() {
             // Not what a lookup shows, which may be ahead of the events.
             if let Some(entry) = slot.counted_entry() {

@@ -141,7 +141,8 @@ fn grant_of(entry: &Entry) -> OpId {
 
 /// Puts the expiry of each lease before the first entry that has ended by it.
 fn with_expiries(changes: impl Iterator<Item = Change>) -> Vec<Change> {
-    let (mut all, mut expired) = (Vec::with_capacity(1), BTreeSet::new());
+    let mut all = Vec::with_capacity(1);
+    let mut expired = BTreeSet::new();
     for change in changes {
         if let Some(lease) = change.expired_lease()
             && expired.insert(lease.clone())

@@ -78,7 +78,10 @@ impl FlawInjector {
     /// Damages a message that has arrived. Returns whether it is to be handled.
     pub fn damage_message(&self, from: NodeId, via: Option<NodeId>, message: &mut Message, sync: SyncHandler) -> bool {
         match (&mut *message, sync.exchange.pull_id().filter(|_| self.flaws.mix_pages)) {
-            (Message::State(page), Some(id)) => (page.id, page.delta.receiver) = (id, VersionVector::default()),
+            (Message::State(page), Some(id)) => {
+                page.id = id;
+                page.delta.receiver = VersionVector::default();
+            }
             (Message::Operations(page), Some(id)) => page.id = id,
             _ => {}
         }

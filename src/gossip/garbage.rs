@@ -82,7 +82,8 @@ impl GarbageCollector {
         let side = if is_whole { None } else { contacts.reported_sides() };
         let lacks_reports = !is_whole && side.is_none();
         if lacks_reports || side.as_ref() != self.side.as_ref().map(|(side, _)| side) {
-            (self.side, self.leases) = (side.map(|side| (side, replica.own_number())), None);
+            self.side = side.map(|side| (side, replica.own_number()));
+            self.leases = None;
         }
         if self.leases.as_mut().is_some_and(|(round, _)| round.is_complete(replica, contacts, now)) {
             self.remove_entries(replica, contacts, now, effects);
@@ -121,7 +122,8 @@ impl GarbageCollector {
     /// Removes some entries of the leases whose round is complete.
     fn remove_entries(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
         let Some((_, leases)) = &mut self.leases else { return };
-        let (grants, len) = (&replica.map.grants, leases.len().min(REMOVE_LEN_MAX));
+        let grants = &replica.map.grants;
+        let len = leases.len().min(REMOVE_LEN_MAX);
         let ended = leases[..len].iter().filter(|lease| grants.orphaned().contains_key(*lease));
         let bound = ended.flat_map(|lease| grants.bound_to(lease)).take(LOOK_LEN_MAX);
         let mine = bound.filter(|id| removes(*id, replica, contacts));

@@ -57,7 +57,8 @@ impl HeartbeatTable {
             let was_silent = now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS;
             // The latest number counts, not the highest: a wrong one must not be awaited for ever.
             if at_ms >= heard.at_ms {
-                (heard.at_ms, heard.last) = (at_ms, *last);
+                heard.at_ms = at_ms;
+                heard.last = *last;
             }
             heard.awaited = if was_silent { heard.last } else { heard.awaited.min(heard.last) };
             heard.in_reach_ms = heard.in_reach_ms.max(is_direct.then_some(at_ms));

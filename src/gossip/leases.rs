@@ -132,7 +132,8 @@ impl LeaseView<'_> {
 
     fn token_state(&self, lease: &LeaseId, token: &Token) -> TokenState {
         let Token::Ap(token) = token else { return TokenState::Ended };
-        let (map, id) = (&self.replica.map, OpId::of(token));
+        let map = &self.replica.map;
+        let id = OpId::of(token);
         let Some(grant) = map.grants.get(id) else {
             return if map.version.covers(id) { TokenState::Ended } else { TokenState::Unconfirmed };
         };
@@ -205,10 +206,12 @@ impl LeaseHandler<'_> {
         let mut room = KEEP_ALIVE_LEN_MAX;
         let replies = keep.each().zip(ttls).map(|((lease, tokens), ttl)| {
             let expires_in_ms = ttl?;
-            let (view, map) = (self.view(), &self.replica.map);
+            let view = self.view();
+            let map = &self.replica.map;
             let those =
                 |state| tokens.iter().copied().filter(|token| view.token_state(lease, token) == state).collect();
-            let (ended, unconfirmed) = (those(TokenState::Ended), those(TokenState::Unconfirmed));
+            let ended = those(TokenState::Ended);
+            let unconfirmed = those(TokenState::Unconfirmed);
             let lost = map.records.lost(lease).take(room).map(|record| record.shown()).collect::<Vec<_>>();
             room -= lost.len();
             Ok(KeepAliveReply { expires_in_ms, digest: map.grants.digest(lease), ended, unconfirmed, lost })
@@ -261,7 +264,8 @@ impl LeaseHandler<'_> {
 
     /// Ends a batch of this node's expired timers. Returns whether there may be more.
     pub fn expire(&mut self) -> bool {
-        let (timers, id) = (&self.replica.map.timers, |number| OpId { run: self.replica.run, number });
+        let timers = &self.replica.map.timers;
+        let id = |number| OpId { run: self.replica.run, number };
         let expired = self.own.take_expired(|number| timers.get(id(number)).is_some(), self.now);
         self.end_timers(expired.into_iter().map(id).collect());
         self.own.is_due(self.now)
@@ -302,7 +306,8 @@ impl LeaseHandler<'_> {
         if self.contacts.is_catching_up() {
             return false;
         }
-        let (timers, me) = (&self.replica.map.timers, self.replica.run);
+        let timers = &self.replica.map.timers;
+        let me = self.replica.run;
         let is_removed = |run: &Run| self.contacts.removed.contains(&run.node) && self.contacts.is_lowest_in_reach();
         let runs = timers.runs().filter(|run| *run != me && (run.node == me.node || is_removed(run)));
         let hidden = runs.flat_map(|run| timers.of_run(run).take_while(|timer| !timers.counts(timer)));
@@ -333,7 +338,8 @@ impl LeaseHandler<'_> {
         let id = stamp.id;
         let lease =
             lease.cloned().unwrap_or_else(|| id.to_string().parse().expect("an operation's id is visible ASCII"));
-        let (credential, hlc) = (credential.cloned(), stamp.hlc);
+        let credential = credential.cloned();
+        let hlc = stamp.hlc;
         let timer = LeaseTimer { id, hlc, lease: lease.clone(), ttl_ms, credential, origin: stamp };
         self.start_timer(timer);
         Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(id) }

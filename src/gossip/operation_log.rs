@@ -67,7 +67,8 @@ impl OperationLog {
         let log = self.runs.entry(id.run).or_default();
         // A state transfer skips operations: dropping all before it at once would take too long.
         if log.first + log.operations.len() as u64 != id.number {
-            (log.first, log.valid_from) = (id.number - log.operations.len() as u64, id.number);
+            log.first = id.number - log.operations.len() as u64;
+            log.valid_from = id.number;
         }
         self.bytes += bytes(&operation);
         log.operations.push_back(Box::new(operation));
@@ -110,7 +111,9 @@ impl OperationLog {
         lacking: &VersionVector,
         bytes_max: usize,
     ) -> Option<(Vec<Operation>, bool)> {
-        let (mut missing, mut bytes, mut all) = (Vec::new(), 0, true);
+        let mut missing = Vec::new();
+        let mut bytes = 0;
+        let mut all = true;
         for (run, last) in have.iter() {
             let covered = lacking.get(run);
             if covered >= last {

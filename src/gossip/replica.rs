@@ -89,7 +89,8 @@ impl Replica {
     pub fn acknowledge(&mut self, loser: OpId, now: Now) -> bool {
         let Some(record) = self.map.records.get(loser) else { return false };
         if record.acknowledged.is_none() {
-            let (record, stamp) = (record.stamp.id, self.next_stamp(now));
+            let record = record.stamp.id;
+            let stamp = self.next_stamp(now);
             self.commit(Operation::Acknowledge { stamp, loser, record });
         }
         true

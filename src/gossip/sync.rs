@@ -131,7 +131,8 @@ impl SyncHandler<'_> {
     /// Sends a peer this process's next operations. Only one push is in flight at a time;
     /// operations that arrive meanwhile are sent together after the peer's answer.
     pub fn push_to(&mut self, node: NodeId, effects: &mut Effects) {
-        let (run, last) = (self.replica.run, self.replica.own_number());
+        let run = self.replica.run;
+        let last = self.replica.own_number();
         let due_ms = self.now.ms + self.contacts.answer_timeout_ms(node);
         let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
         if peer.pushed >= last || peer.push_due_ms.is_some() || peer.liveness == Liveness::Down {
@@ -149,7 +150,8 @@ impl SyncHandler<'_> {
 
     /// Continues after the last confirmed operation, or lets the peer pull a long backlog.
     pub fn resume_pushes(&mut self, node: NodeId, effects: &mut Effects) {
-        let (run, last) = (self.replica.run, self.replica.own_number());
+        let run = self.replica.run;
+        let last = self.replica.own_number();
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
             let confirmed = peer.applied.get(run);
             peer.pushed = if last.saturating_sub(confirmed) > RESUME_MAX { last } else { confirmed };
@@ -291,7 +293,9 @@ impl SyncHandler<'_> {
         if pull.announced.is_some() && pull.tries == 0 {
             self.contacts.has_answered(pull.from);
         }
-        (pull.id, pull.part, pull.tries) = (self.next_pull_id(), part, 0);
+        pull.id = self.next_pull_id();
+        pull.part = part;
+        pull.tries = 0;
         self.ask(pull, effects);
     }
 
@@ -328,7 +332,9 @@ impl SyncHandler<'_> {
 
     pub fn on_pull(&mut self, from: NodeId, id: u64, receiver: VersionVector, part: PullPart, effects: &mut Effects) {
         self.contacts.set_applied(from, &receiver, effects);
-        let (log, version, hlc) = (&self.replica.log, &self.replica.map.version, self.replica.clock.last());
+        let log = &self.replica.log;
+        let version = &self.replica.map.version;
+        let hlc = self.replica.clock.last();
         let (lacking, after) = match part {
             PullPart::Beginning => (Some(&receiver), None),
             PullPart::Since(ref since) => (Some(since), None),
@@ -337,7 +343,8 @@ impl SyncHandler<'_> {
         let operations = lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
         let message = match operations {
             Some((operations, all)) => {
-                let (version, is_sure) = (version.clone(), self.contacts.certainty.is_sure(self.now));
+                let version = version.clone();
+                let is_sure = self.contacts.certainty.is_sure(self.now);
                 Message::Operations(OperationsPage { id, version, operations, more: !all, is_sure, hlc })
             }
             // A half-done merge has removed grants by operations not yet in the vector.
@@ -401,7 +408,8 @@ impl SyncHandler<'_> {
             pull.announced.get_or_insert_with(|| version.clone());
             let mut covered = self.replica.map.version.clone();
             covered.merge(&version);
-            let (pages, operations) = (VecDeque::new(), VecDeque::new());
+            let pages = VecDeque::new();
+            let operations = VecDeque::new();
             pull.state = Some(PulledState { pages, version, operations, covered, is_complete: false });
         }
         let Some(state) = &mut pull.state else { return PullProgress::Some };
@@ -417,7 +425,8 @@ impl SyncHandler<'_> {
     /// Merges the next part of a complete state. Returns the peer that sent it.
     pub fn merge_some(&mut self, effects: &mut Effects) -> Option<(NodeId, PullProgress)> {
         let pull = self.exchange.pull.as_mut().filter(|pull| pull.is_merging())?;
-        let (from, state) = (pull.from, pull.state.as_mut()?);
+        let from = pull.from;
+        let state = pull.state.as_mut()?;
         if let Some(mut page) = state.pages.pop_front() {
             if let Some(rest) = self.replica.map.split_page(&mut page, self.exchange.page_bytes) {
                 state.pages.push_front(rest);

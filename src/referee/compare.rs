@@ -107,7 +107,8 @@ async fn run_all(
             skip(why)?;
             continue;
         }
-        let (nodes, mut settings) = (comparison.nodes, comparison.settings);
+        let nodes = comparison.nodes;
+        let mut settings = comparison.settings;
         let pace = entrant.system.pace();
         settings.timeout = pace.timeout.unwrap_or(settings.timeout);
         settings.clients_per_node = pace.clients_per_node.unwrap_or(settings.clients_per_node);

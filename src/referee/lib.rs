@@ -17,7 +17,9 @@
 //! for name in ["caspaxos", "3pc"] {
 //!     entrants.push(Entrant { system: system_named(name, &environment)?, decides: true });
 //! }
-//! let (seconds, nodes, seed) = (20, 5, 1);
+//! let seconds = 20;
+//! let nodes = 5;
+//! let seed = 1;
 //! let comparison = Comparison {
 //!     entrants,
 //!     plan: FaultPlan::new(&"halves".parse()?, seconds, nodes, seed)?,

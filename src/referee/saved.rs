@@ -101,7 +101,8 @@ pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
     let paths = if is_of_one_system { vec![dir.join(HISTORY_FILE)] } else { histories_in(dir)? };
     let Some((first, others)) = paths.split_first() else { return Err(no_run(dir)) };
     let (run, shared) = read_history(first)?;
-    let (version, seed) = (run.header.version.clone(), run.header.seed);
+    let version = run.header.version.clone();
+    let seed = run.header.seed;
     let mut runs = vec![run];
     for path in others {
         let (run, of_run) = read_history(path)?;
@@ -148,7 +149,8 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
     let mut lines = (1..).zip(bytes.split(|byte| *byte == b'\n')).filter(|(_, line)| !line.trim_ascii().is_empty());
     let (number, line) = lines.next().unwrap_or((1, b""));
     let first = first_line(line).map_err(|why| malformed(number, why))?;
-    let (mut events, mut numbers) = (Vec::new(), Vec::new());
+    let mut events = Vec::new();
+    let mut numbers = Vec::new();
     for (number, line) in lines {
         let event = serde_json::from_slice(line).map_err(|error| format!("this is no event: {}", message(&error)));
         let event = event.and_then(|event| check_times(event, events.last())).map_err(|why| malformed(number, why))?;

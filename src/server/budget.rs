@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn the_tables_follow_the_smallest_member_and_no_member_can_claim_less_than_the_minimum() {
         let budget = Budget::default();
-        let (table, history) = (budget.table(), budget.history());
+        let table = budget.table();
+        let history = budget.history();
         budget.set_members([2 * BUDGET_DEFAULT, 256 * MIB].into_iter());
         assert_eq!((budget.table(), budget.history()), (Budget::new(256 * MIB).table(), history));
         budget.set_members([1].into_iter());

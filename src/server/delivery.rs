@@ -281,7 +281,8 @@ mod tests {
         let message = InboxMessage { to: Recipient::Name("n".parse().unwrap()), token: Token::Cp(1), text: "1".into() };
         let message = Arc::new(message);
         assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 0);
-        let (mut one, mut two) = (inboxes.open(Mode::Cp, "a"), inboxes.open(Mode::Cp, "a"));
+        let mut one = inboxes.open(Mode::Cp, "a");
+        let mut two = inboxes.open(Mode::Cp, "a");
         let others = (inboxes.open(Mode::Ap, "a"), inboxes.open(Mode::Cp, "b"));
         assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 2);
         assert_eq!(one.next().await, two.next().await);

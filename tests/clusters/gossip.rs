@@ -211,7 +211,8 @@ pub fn unregister(name: &str, token: Option<Token>) -> Action {
 }
 
 pub fn join(member: &str, lease: Option<&LeaseId>) -> Action {
-    let (group, member) = ("g".parse().unwrap(), member.parse().unwrap());
+    let group = "g".parse().unwrap();
+    let member = member.parse().unwrap();
     Action::Join { group, member, meta: Meta::empty(), lease: lease.cloned() }
 }
 

@@ -36,7 +36,9 @@ pub fn cut_off<'a>(links: &Links, peers: impl IntoIterator<Item = &'a NodeId>) {
 /// Makes bare links a member of a cluster of whole nodes, as a node with an empty disk would. The
 /// links' id must be unused.
 pub async fn join_as_learner(links: &Links, seeds: &[String]) {
-    let (disk, peer, name) = (44, links.local_addr().to_string(), format!("node-{}", links.identity().node));
+    let disk = 44;
+    let peer = links.local_addr().to_string();
+    let name = format!("node-{}", links.identity().node);
     links.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
     let mut dials = links.accept(Purpose::Founding);
     let answering = async {

@@ -19,6 +19,7 @@ pub fn test_world() -> quorate_server::World {
 }
 
 pub fn register(name: &str, owner: &str) -> Action {
-    let (name, owner) = (name.parse().unwrap(), owner.parse().unwrap());
+    let name = name.parse().unwrap();
+    let owner = owner.parse().unwrap();
     Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free }
 }

@@ -47,7 +47,9 @@ impl Cluster {
 
     pub async fn start_in(world: World, count: u64, tune: fn(&mut RaftConfig)) -> Self {
         let data = temporary();
-        let (nodes, links, members) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let nodes = BTreeMap::new();
+        let links = BTreeMap::new();
+        let members = BTreeMap::new();
         let mut cluster = Self { nodes, links, members, data, world, tune };
         for id in 1..=count {
             let links = cluster.bind(id, "127.0.0.1:0").await;
@@ -205,7 +207,8 @@ pub fn is_granted(outcome: &Result<Outcome, CommandFailure>) -> bool {
 
 pub fn with_meta(name: &str, meta_len: usize) -> Action {
     let meta = format!("{{\"fill\":\"{}\"}}", "x".repeat(meta_len)).parse().unwrap();
-    let (name, owner) = (name.parse().unwrap(), "a".parse().unwrap());
+    let name = name.parse().unwrap();
+    let owner = "a".parse().unwrap();
     Action::Register { name, owner, meta, lease: None, condition: Condition::Free }
 }
 

@@ -38,7 +38,8 @@ pub async fn revision(node: &RaftNode) -> u64 {
 }
 
 pub async fn names(node: &RaftNode) -> Vec<Entry> {
-    let (mut all, mut page) = (Vec::new(), Page { limit: 1000, ..Page::default() });
+    let mut all = Vec::new();
+    let mut page = Page { limit: 1000, ..Page::default() };
     loop {
         let query = Query::Names { page: page.clone() };
         let reply = node.registry.query(query, &query_call(Consistency::Linearizable, 20_000)).await.unwrap();

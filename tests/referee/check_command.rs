@@ -50,7 +50,8 @@ fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
             .current_dir(dir.path())
             .output()
             .expect("it runs");
-        let (out, why) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+        let out = String::from_utf8_lossy(&done.stdout);
+        let why = String::from_utf8_lossy(&done.stderr);
         if !command.contains("--key=") {
             // No anomaly of these runs breaks a promise that its system makes.
             assert!(matches!(done.status.code(), Some(0 | 2)), "{command}: {out}{why}");

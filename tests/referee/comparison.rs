@@ -85,7 +85,8 @@ pub fn verdict_on(found: &Findings, id: &str) -> Verdict {
 async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges() {
     let run = Run { systems: &["cp", "ap"], nodes: 5, seconds: 14, faults: "halves", seed: 1 };
     let (findings, verdict) = run.judged().await;
-    let (cp, ap) = (&findings[0], &findings[1]);
+    let cp = &findings[0];
+    let ap = &findings[1];
     assert_eq!(verdict, Some(Verdict::Holds), "{}\n{}", shown(cp), shown(ap));
     for id in ["linearizable-names", "linearizable-groups", "one-owner", "minority-refuses", "majority-goes-on"] {
         assert_eq!(verdict_on(cp, id), Verdict::Holds, "{id}: {}", shown(cp));

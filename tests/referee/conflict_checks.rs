@@ -95,10 +95,21 @@ fn a_loser_has_a_record_even_if_the_server_of_the_winner_was_removed() {
     for removed in [1, 2] {
         let mut log = contested(A_WINS, |_| vec![]);
         for (at, begins) in [(4_700.0, true), (5_100.0, false)] {
-            let (kind, action, nodes) = ("membership".to_owned(), ActionName::Replace, vec![removed]);
-            let (leader, cut, detail) = Default::default();
-            let fault =
-                FaultEvent { leader, id: 9, kind, action, begins, lasts: false, cut, nodes, state: Installed, detail };
+            let kind = "membership".to_owned();
+            let action = ActionName::Replace;
+            let nodes = vec![removed];
+            let fault = FaultEvent {
+                leader: Default::default(),
+                id: 9,
+                kind,
+                action,
+                begins,
+                lasts: false,
+                cut: Default::default(),
+                nodes,
+                state: Installed,
+                detail: Default::default(),
+            };
             log.nemesis(at, Operation::Fault(fault));
         }
         assert_eq!(verdict(&ap(log), RECORDS), Violated);
@@ -177,7 +188,9 @@ fn a_write_that_is_still_spreading_is_not_a_disagreement() {
 /// notified.
 fn watched(notified: Option<&str>) -> Log {
     let mut log = unwatched(notified);
-    let (key, owner, token) = ("x".into(), "a".into(), "1.1.a.1".into());
+    let key = "x".into();
+    let owner = "a".into();
+    let token = "1.1.a.1".into();
     let change = WatchedChange { key, owner, token, ..WatchedChange::of_kind(ChangeKind::Conflict) };
     log.watched(0, 2_100.0, WatcherEvent::Change { revision: None, changes: vec![change] });
     log

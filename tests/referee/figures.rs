@@ -72,7 +72,8 @@ impl History {
         };
         let mut faults = BTreeMap::new();
         for event in events.iter().filter(|event| event["f"] == "fault") {
-            let (value, nodes) = (&event["value"], list(&report["nodes"]));
+            let value = &event["value"];
+            let nodes = list(&report["nodes"]);
             let lost_peers = |node: &Value| list(&value["cut"]).iter().filter(|link| link[0] == *node).count();
             let small_side = nodes.iter().filter(|node| lost_peers(node) * 2 >= nodes.len()).map(number).collect();
             let killed = list(&value["nodes"]).iter().map(number).collect();
@@ -137,7 +138,8 @@ impl History {
             let grant = self.grants().filter(|call| call.value["name"] == change["key"]).find(is_it)?;
             Some(at.saturating_sub(grant.to))
         };
-        let (mut had, mut first) = (Vec::new(), Vec::new());
+        let mut had = Vec::new();
+        let mut first = Vec::new();
         for event in self.of_kind("watched") {
             for (field, is_event) in [("entries", false), ("changes", true)] {
                 for change in list(&event["value"][field]).iter().filter(|change| change["kind"] == "granted") {
@@ -188,7 +190,8 @@ impl History {
         let mut edges: Vec<u64> = by_node.values().flatten().flat_map(|(from, to, _)| [*from, *to]).collect();
         edges.sort_unstable();
         let groups = by_node.values().flatten().flat_map(|(.., groups)| groups.as_object().expect("groups").keys());
-        let (mut since, mut longest) = (BTreeMap::from_iter(groups.map(|group| (group, None))), None);
+        let mut since = BTreeMap::from_iter(groups.map(|group| (group, None)));
+        let mut longest = None;
         for pair in edges.windows(2).filter(|pair| pair[0] < pair[1]) {
             // For each node: from the last view that ended before, to the first that began after.
             let around = by_node.iter().filter_map(|(node, views)| {
@@ -426,7 +429,8 @@ fn the_calls_of_all_periods_and_of_all_seconds_add_up() {
                 list(&system["availability"]).iter().flat_map(|second| second[side].as_object().unwrap().values());
             counts.map(number).sum()
         };
-        let (small, not_counted) = (history.calls_of("small side").len(), history.calls_of("not counted").len());
+        let small = history.calls_of("small side").len();
+        let not_counted = history.calls_of("not counted").len();
         assert_eq!(
             [drawn("small_side"), drawn("others")],
             [small, history.calls.len() - small - not_counted].map(|n| n as u64)

@@ -57,7 +57,8 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
         let text = format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
         browser.eval(&text).await.as_str().expect("a text").to_owned()
     };
-    let (cp, ap) = (text("cp").await, text("ap").await);
+    let cp = text("cp").await;
+    let ap = text("ap").await;
     assert!(cp.contains("refuses without a majority") && cp.contains("no connection"), "{cp}");
     assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
     assert!(cp.contains("no client got a stale list"), "{cp}");
@@ -68,7 +69,8 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
         let bars = format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
         browser.eval(&format!("{bars}.map((bar) => bar.title)")).await.to_string()
     };
-    let (cp, ap) = (lists("cp").await, lists("ap").await);
+    let cp = lists("cp").await;
+    let ap = lists("ap").await;
     assert_eq!(cp, "[]");
     assert!(ap.contains("lists differ for ") && !ap.contains(';'), "{ap}");
     // Over the whole run, rows have sides only if these are the same in every cut.
@@ -78,7 +80,8 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
         .eval("report.systems[1].faults.filter((fault) => fault.cut.length).map((cut) => (cut.small_side = [1]))")
         .await;
     browser.click("#all-time").await;
-    let (cp, ap) = (text("cp").await, text("ap").await);
+    let cp = text("cp").await;
+    let ap = text("ap").await;
     assert!(!cp.contains("large side") && ap.contains("large side"), "{cp}\n{ap}");
     browser.close().await;
 }
@@ -170,7 +173,8 @@ async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_cut() {
 async fn the_timeline_needs_nothing_but_its_arguments_and_grows_with_its_data() {
     let dir = temporary();
     let page = dir.path().join("index.html");
-    let (style, script) = (web::STYLE, web::bundle(&[web::TIMELINE]));
+    let style = web::STYLE;
+    let script = web::bundle(&[web::TIMELINE]);
     let before = "const before = new Set(Object.getOwnPropertyNames(window));";
     let text = format!("<style>{style}</style><div></div><script>{before}</script><script>{script}</script>");
     std::fs::write(&page, text).unwrap();

@@ -61,11 +61,13 @@ impl Log {
     ) {
         let asked = without_result(&operation);
         let at = self.push(micros(from), EventKind::Invoke, Process::Client(process), asked.clone(), None);
-        (self.events[at].1.node, self.events[at].1.side) = (Some(node), Some(side));
+        self.events[at].1.node = Some(node);
+        self.events[at].1.side = Some(side);
         if let Some((to, kind)) = end {
             let operation = if kind == EventKind::Ok { operation } else { asked };
             let end = self.push(micros(to), kind, Process::Client(process), operation, Some(at));
-            (self.events[end].1.node, self.events[end].1.side) = (Some(node), Some(side));
+            self.events[end].1.node = Some(node);
+            self.events[end].1.side = Some(side);
             if kind != EventKind::Ok {
                 self.events[end].1.error = Some("504 timeout".to_owned());
             }
@@ -111,7 +113,8 @@ impl Log {
                 detail: String::new(),
             })
         };
-        let (begin, end) = (fault_event(true), fault_event(false));
+        let begin = fault_event(true);
+        let end = fault_event(false);
         for (at, operation) in [(from, begin.clone()), (from + 1.0, begin), (to, end.clone()), (to + 1.0, end)] {
             self.nemesis(at, operation);
         }

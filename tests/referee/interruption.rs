@@ -126,7 +126,8 @@ fn a_comparison_prints_a_table_and_the_pages_path_and_saves_its_schedule() {
     let dir = temporary();
     let args = ["--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
     let done = compare(&args).current_dir(dir.path()).output().unwrap();
-    let (shown, error) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let shown = String::from_utf8_lossy(&done.stdout);
+    let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(0), "{shown}{error}");
     assert!(shown.starts_with("Five servers, cut in two twice. cp "), "{shown}");
     let page = std::path::absolute(dir.path().join("run/index.html")).unwrap();

@@ -99,7 +99,8 @@ fn advice_names_a_model_or_a_file_only_if_it_fits() {
 
 #[test]
 fn the_initial_value_is_reported_and_can_be_chosen() {
-    let (zero, seven) = (calls("read nil => 0"), calls("read nil => 7"));
+    let zero = calls("read nil => 0");
+    let seven = calls("read nil => 7");
     let (code, printed) = command(&zero, &[]);
     assert!(code == Some(0) && printed.contains("assumed that registers begin with 0"), "{printed}");
     let (code, printed) = command(&seven, &[]);

@@ -79,7 +79,8 @@ impl LyingRun {
 
     async fn of(name: &str, run: Run, lies: &[Lie]) -> Self {
         let _turn = TURN.lock().await;
-        let (dir, system) = (temporary(), run.systems[0]);
+        let dir = temporary();
+        let system = run.systems[0];
         let out = out_dir(dir.path(), &format!("{system}-{name}"));
         let comparison = run.comparison(write_starter(dir.path(), lies), &out);
         let (_keep, stop) = watch::channel(false);
@@ -121,7 +122,8 @@ fn out_dir(temporary: &Path, name: &str) -> PathBuf {
 fn write_starter(dir: &Path, lies: &[Lie]) -> PathBuf {
     let lies = lies.iter().map(|Lie(name, keys, _)| format!("{name}={keys}")).collect::<Vec<_>>().join(",");
     let proxy = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/referee/lying_node.py");
-    let (path, quorate) = (dir.join("lying-node"), env!("CARGO_BIN_EXE_quorate"));
+    let path = dir.join("lying-node");
+    let quorate = env!("CARGO_BIN_EXE_quorate");
     fs::write(&path, format!("#!/bin/sh\nexec python3 '{proxy}' '{quorate}' '{lies}' \"$@\"\n")).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     path
@@ -242,7 +244,8 @@ fn honest_nodes_on_a_machine_that_stalls_are_not_convicted() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut printed, mut stalls) = (String::new(), 0);
+    let mut printed = String::new();
+    let mut stalls = 0;
     for line in BufReader::new(referee.stderr.take().unwrap()).lines().map(Result::unwrap) {
         if line.ends_with(": calm") {
             // The sleeps are the fault: the referee and its nodes run, stand still, and run again.

@@ -25,10 +25,12 @@ pub fn repeat(run: &mut FinishedRun, times: u64) {
     let once: Vec<HistoryEvent> = std::mem::take(&mut run.events).into_iter().filter(is_kept).collect();
     let length = once.iter().map(|event| event.time).max().unwrap_or(0) + 1_000_000;
     let places: HashMap<u64, u64> = once.iter().zip(0..).map(|(event, at)| (event.index, at)).collect();
-    let (mut left, mut recorded) = (Vec::<WatchedChange>::new(), Vec::<Conflict>::new());
+    let mut left = Vec::<WatchedChange>::new();
+    let mut recorded = Vec::<Conflict>::new();
     for round in 0..times {
         let first = run.events.len() as u64;
-        let (mut with_prefix, mut last_report) = (Vec::new(), Vec::new());
+        let mut with_prefix = Vec::new();
+        let mut last_report = Vec::new();
         for event in &once {
             let mut event = match event.operation {
                 Operation::Fault(_) | Operation::Probe { .. } => event.clone(),
@@ -70,7 +72,8 @@ pub fn repeat(run: &mut FinishedRun, times: u64) {
 
 /// Returns the events of the grants without a lease that the last view shows.
 fn grants_left(events: &[HistoryEvent]) -> Vec<WatchedChange> {
-    let (mut granted, mut last) = (HashMap::new(), None);
+    let mut granted = HashMap::new();
+    let mut last = None;
     for event in events {
         match &event.operation {
             Operation::Watched(WatcherEvent::Change { changes, .. }) => {

@@ -246,7 +246,8 @@ fn a_member_that_may_have_joined_again_is_no_stale_read() {
         let mut log = Log::default();
         // Without tokens, two memberships look alike.
         log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", ""));
-        let (group, member) = ("g".to_owned(), "a".to_owned());
+        let group = "g".to_owned();
+        let member = "a".to_owned();
         log.ok(0, 1, Whole, 10.0, 15.0, Operation::Leave { group, member, token: None, result: Some(EndResult::Now) });
         log.ok(0, 1, Whole, 20.0, 40.0, members("g", &["a"], None));
         if let Some(outcome) = again {

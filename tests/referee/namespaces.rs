@@ -27,7 +27,8 @@ fn again_inside(test: &str) {
     let mut inside = Command::new("unshare");
     inside.arg("--net").arg(this).args(["--exact", test, "--nocapture"]).env(INSIDE, "1");
     let done = inside.output().unwrap();
-    let (out, err) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let out = String::from_utf8_lossy(&done.stdout);
+    let err = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success() && out.contains("1 passed"), "{out}{err}");
 }
 
@@ -76,7 +77,8 @@ fn both_modes_keep_their_promises_when_the_kernel_cuts_their_links() {
     let links = || Command::new("ip").args(["-brief", "link"]).output().unwrap().stdout;
     let before = links();
     let done = compare(&out, "cp,ap").output().unwrap();
-    let (shown, error) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let shown = String::from_utf8_lossy(&done.stdout);
+    let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(0), "{shown}{error}");
     assert_eq!(String::from_utf8(before).unwrap(), String::from_utf8(links()).unwrap());
     let report: serde_json::Value =

@@ -43,7 +43,8 @@ struct ExportedHistory {
 fn exported(calls: &[NameCall]) -> ExportedHistory {
     let registers = export::registers(calls);
     let register = registers.values().next().unwrap();
-    let (edn, log) = (export::edn(register), export::log(register));
+    let edn = export::edn(register);
+    let log = export::log(register);
     let word = |text: &str| ResultKind::of(&verdict_on(text));
     ExportedHistory {
         name: ResultKind::of(&check_names(calls, &Budget::unlimited())),
@@ -60,7 +61,8 @@ fn many() -> Vec<ExportedHistory> {
 
 #[test]
 fn exporting_a_name_as_a_register_adds_no_violation_and_keeps_most() {
-    let (mut broken, mut seen) = (0, 0);
+    let mut broken = 0;
+    let mut seen = 0;
     for seed in 0..400 {
         let history = exported(&name_history(seed, 24, seed % 2 == 1));
         if history.name == ResultKind::Linearizable {
@@ -109,7 +111,8 @@ fn the_command_writes_one_file_per_name_that_check_can_read() {
     let quorate = |args: &[&str]| Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).output().unwrap();
     for (form, ending) in [("edn", "edn"), ("log", "log")] {
         let out = dir.path().join(form);
-        let (history, out) = (history.to_str().unwrap(), out.to_str().unwrap());
+        let history = history.to_str().unwrap();
+        let out = out.to_str().unwrap();
         let exported = quorate(&["export", history, "--out", out, "--form", form]);
         assert!(exported.status.success(), "{}", String::from_utf8_lossy(&exported.stderr));
         let files = fs::read_dir(out).unwrap().map(|file| file.unwrap().path()).collect::<Vec<_>>();

@@ -53,7 +53,8 @@ fn fact<'a>(found: &'a Value, what: &str) -> &'a str {
 fn etcd_is_linearizable_and_its_serializable_reads_are_stale() {
     // Long enough for both cuts to outlast an election. Before that, no read is stale.
     let Some(report) = through_halves("etcd,etcd-stale", "16") else { return };
-    let (etcd, stale) = (of(&report, "etcd"), of(&report, "etcd-stale"));
+    let etcd = of(&report, "etcd");
+    let stale = of(&report, "etcd-stale");
     for promise in ["linearizable-names", "linearizable-groups", "linearizable-writes", "one-owner", "nothing-lost"] {
         assert_eq!(verdict(etcd, promise), "holds", "{promise}: {}", etcd["promises"]);
     }
@@ -179,7 +180,8 @@ fn a_system_that_is_not_installed_is_skipped_with_the_line_that_installs_it() {
     // The program cannot be found.
     compare.args(["compare", "--seconds-per-system", "8", "--systems", "etcd,erlang-global"]).env("PATH", dir.path());
     let done = compare.current_dir(dir.path()).output().unwrap();
-    let (shown, error) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let shown = String::from_utf8_lossy(&done.stdout);
+    let error = String::from_utf8_lossy(&done.stderr);
     for line in ["apt-get install etcd-server", "apt-get install erlang-base"] {
         assert!(shown.contains(line), "{shown}{error}");
     }

@@ -67,7 +67,8 @@ impl Example {
 
     /// Waits for a condition on the lines of `/proc` about the processes in this directory.
     fn wait_for_processes(&self, holds: impl Fn(&[String]) -> bool) {
-        let (began, dir) = (Instant::now(), self.0.path().canonicalize().unwrap());
+        let began = Instant::now();
+        let dir = self.0.path().canonicalize().unwrap();
         loop {
             let all = fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
             let here = all.filter(|process| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir));
@@ -272,14 +273,16 @@ fn the_page_prints_the_files_of_the_example_as_they_are() {
 /// Runs the `console` blocks of a page. The output has to have each line that the page shows, in
 /// which `…` stands for anything.
 fn run_page(page: &str, least: usize) {
-    let (dir, text) = (temporary(), fs::read_to_string(Path::new(ROOT).join(page)).unwrap());
+    let dir = temporary();
+    let text = fs::read_to_string(Path::new(ROOT).join(page)).unwrap();
     std::os::unix::fs::symlink(Path::new(ROOT).join("examples"), dir.path().join("examples")).unwrap();
     let path = format!("{}:{}", Path::new(QUORATE).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let blocks = text.split("```console").skip(1).filter_map(|rest| rest.split("```").next());
     let commands: Vec<&str> = blocks.flat_map(|block| block.split("\n$ ").skip(1)).collect();
     assert!(commands.len() >= least);
     for mut lines in commands.into_iter().map(str::lines) {
-        let (_turn, command) = (TURN.blocking_lock(), lines.next().unwrap());
+        let _turn = TURN.blocking_lock();
+        let command = lines.next().unwrap();
         let done = Command::new("sh").args(["-c", command]).env("PATH", &path).current_dir(&dir).output().unwrap();
         let printed = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
         // A node that an exercise has broken may get any verdict, or crash.
@@ -313,7 +316,8 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
         ("maelstrom-broadcast:python3 -B", "python/broadcast.py", None),
         ("maelstrom-broadcast:ruby", "ruby/broadcast.rb", Some("nothing-lost")),
     ] {
-        let (dir, system) = (temporary(), format!("{command} {checkout}/demo/{node}"));
+        let dir = temporary();
+        let system = format!("{command} {checkout}/demo/{node}");
         // Under `stress`, raft.rb sometimes loses a write: a delayed append truncates a log.
         let (code, report, printed) =
             by_program(&dir.path().join("run"), &["--systems", &system, "--faults", "halves"]);

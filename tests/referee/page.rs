@@ -41,8 +41,10 @@ pub fn default_report() -> ReportFiles {
 
 /// Replaces the beginning of names.
 fn rename(run: &mut FinishedRun, from: &str, to: &str) {
-    let (from, to) = (json!(from).to_string(), json!(to).to_string());
-    let (from, to) = (from.trim_matches('"'), &to[1..to.len() - 1]);
+    let from = json!(from).to_string();
+    let to = json!(to).to_string();
+    let from = from.trim_matches('"');
+    let to = &to[1..to.len() - 1];
     for event in &mut run.events {
         let text = serde_json::to_string(event).expect("it is JSON").replace(from, to);
         *event = serde_json::from_str(&text).expect("it is still an event");
@@ -86,7 +88,8 @@ async fn the_verdicts_shown_are_those_of_the_report() {
     assert_eq!(shown, Value::Array(expected));
     for system in systems {
         for promise in system["promises"].as_array().expect("a list") {
-            let (name, id) = (system["system"].as_str().unwrap(), promise["id"].as_str().unwrap());
+            let name = system["system"].as_str().unwrap();
+            let id = promise["id"].as_str().unwrap();
             let cell = format!("document.querySelector('td[data-system=\"{name}\"][data-promise=\"{id}\"]')");
             assert_eq!(browser.eval(&format!("{cell}.dataset.verdict")).await, promise["verdict"], "{name}: {id}");
             let state = match (promise["promised"] == true, promise["verdict"].as_str().expect("a verdict")) {

@@ -57,7 +57,8 @@ fn a_majoritys_progress_is_judged_by_its_nodes_not_by_the_number_of_refusals() {
         for node in 3..=5 {
             let (calls, kind) = if node < 3 + going_on { (1, EventKind::Ok) } else { (9, EventKind::Fail) };
             for call in 0..calls {
-                let (at, token) = (5_000.0 + f64::from(call) * 100.0, format!("{node}{call}"));
+                let at = 5_000.0 + f64::from(call) * 100.0;
+                let token = format!("{node}{call}");
                 log.call(node, node, Majority, at, register(&token, "b", &token), Some((at + 50.0, kind)));
             }
         }
@@ -96,7 +97,8 @@ fn a_side_has_only_the_calls_that_lay_wholly_within_the_cut() {
     log.call(0, 1, Minority, 2_000.0, register("x", "a", "2"), Some((2_001.0, EventKind::Fail)));
     log.ok(0, 1, Minority, 4_900.0, 5_100.0, register("late", "a", "3"));
     let found = cp(log).availability;
-    let (small, changing) = (found.of(Period::SmallSide).writes, found.of(Period::Changing).writes);
+    let small = found.of(Period::SmallSide).writes;
+    let changing = found.of(Period::Changing).writes;
     assert_eq!((small.answered, small.all(), changing.answered), (0, 1, 2));
 }
 

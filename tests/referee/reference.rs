@@ -156,7 +156,8 @@ impl Running for Cluster {
         let first = after.is_none().then(|| state.table.state(prefix.unwrap_or_default()));
         let after = after.map_or(Ok(state.table.revision), str::parse)?;
         let first = Some(first.unwrap_or(WatcherEvent::Progress { revision: Some(after) }));
-        let (stops, prefix) = (state.stops_of(node), prefix.unwrap_or_default().to_owned());
+        let stops = state.stops_of(node);
+        let prefix = prefix.unwrap_or_default().to_owned();
         Ok(Box::new(ChangeStream { state: self.0.clone(), node, prefix, first, after, stops }))
     }
 
@@ -323,7 +324,8 @@ impl Table {
             }
             Operation::Members { group, result } => {
                 let members = self.groups.get(group).map(|members| members.keys().cloned().collect());
-                let (members, revision) = (members.unwrap_or_default(), Some(self.revision));
+                let members = members.unwrap_or_default();
+                let revision = Some(self.revision);
                 *result = Some(MembersResult { members, twice: BTreeSet::new(), revision });
             }
             Operation::CreateLease { lease, ttl_ms, result } => {
@@ -368,7 +370,8 @@ impl Table {
 
     /// Creates a grant, whose token is the next revision, and records the change.
     fn grant(&mut self, of_group: bool, key: &str, owner: &str, lease: Option<&str>) -> Grant {
-        let (token, lease) = (self.revision + 1, lease.map(str::to_owned));
+        let token = self.revision + 1;
+        let lease = lease.map(str::to_owned);
         let grant = Grant { of_group, owner: owner.to_owned(), token, lease };
         self.record(vec![change(ChangeKind::Granted, key, &grant)]);
         grant
@@ -484,7 +487,9 @@ impl Table {
 }
 
 fn change(kind: ChangeKind, key: &str, grant: &Grant) -> WatchedChange {
-    let (owner, token) = (grant.owner.clone(), grant.token.to_string());
-    let (of_group, lease) = (grant.of_group, grant.lease.clone());
+    let owner = grant.owner.clone();
+    let token = grant.token.to_string();
+    let of_group = grant.of_group;
+    let lease = grant.lease.clone();
     WatchedChange { kind, key: key.to_owned(), of_group, owner, token, lease }
 }

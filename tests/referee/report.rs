@@ -117,7 +117,8 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
 
 #[test]
 fn the_same_runs_make_the_same_report() {
-    let (one, two) = (page_and_json(judged()), page_and_json(&judge(comparison())));
+    let one = page_and_json(judged());
+    let two = page_and_json(&judge(comparison()));
     assert!(one.0 == two.0 && one.1 == two.1);
 }
 

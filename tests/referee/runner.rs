@@ -41,7 +41,8 @@ pub struct FakeSystem {
 
 impl Default for FakeSystem {
     fn default() -> Self {
-        let (stopped, unknown_every) = (Default::default(), usize::MAX);
+        let stopped = Default::default();
+        let unknown_every = usize::MAX;
         Self {
             cut: |_| Ok(()),
             leaks: 0,
@@ -75,8 +76,12 @@ impl System for FakeSystem {
 
     async fn start(&self, nodes: usize, seed: u64) -> anyhow::Result<Box<dyn Running>> {
         let inner = Reference.start(nodes, seed).await?;
-        let (cut, leaks, unknown_every) = (self.cut, AtomicUsize::new(self.leaks), self.unknown_every);
-        let (stopped, uncuttable, leader) = (self.stopped.clone(), self.uncuttable, self.leader);
+        let cut = self.cut;
+        let leaks = AtomicUsize::new(self.leaks);
+        let unknown_every = self.unknown_every;
+        let stopped = self.stopped.clone();
+        let uncuttable = self.uncuttable;
+        let leader = self.leader;
         Ok(Box::new(RunningFake {
             inner,
             cut,

@@ -32,7 +32,8 @@ fn copy(run: &Path, system: &str, change: impl FnOnce(&mut Vec<Value>)) -> PathB
 
 #[test]
 fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
-    let (out, again) = (temporary(), temporary());
+    let out = temporary();
+    let again = temporary();
     let args = ["--systems", "ap,caspaxos", "--nodes", "3", "--seconds-per-system", "8", "--rate", "50"];
     let (code, _, printed) = by_program(out.path(), &args);
     for system in ["ap", "caspaxos"] {
@@ -125,12 +126,14 @@ fn spoil(value: &mut Value, chance: &mut StdRng) {
 fn no_history_however_odd_makes_the_judge_panic() {
     let seeds = std::env::var("QUORATE_MUTATIONS").map_or(4, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
-        let (run, mut chance) = (temporary(), StdRng::seed_from_u64(seed));
+        let run = temporary();
+        let mut chance = StdRng::seed_from_u64(seed);
         let dir = copy(run.path(), ["cp", "ap"][seed as usize % 2], |lines| {
             for line in lines.iter_mut().skip(1) {
                 // A change that makes the file unreadable is undone, since the judge would never
                 // see the others.
-                let (before, is_call) = (line.clone(), line["process"].is_u64());
+                let before = line.clone();
+                let is_call = line["process"].is_u64();
                 if chance.random_ratio(1, 8) {
                     spoil(if is_call { &mut line["value"]["result"] } else { line }, &mut chance);
                 }

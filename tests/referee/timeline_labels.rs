@@ -11,7 +11,8 @@ const WIDTHS: [u32; 4] = [320, 390, 730, 1_280];
 
 /// Returns a timeline of this length, in which everything happens in the last `tail` milliseconds.
 fn ending(to: u32, tail: u32) -> Value {
-    let (cut, healed) = (to - 2 * tail, to - tail);
+    let cut = to - 2 * tail;
+    let healed = to - tail;
     let bars = |last: Value| json!([{ "from": 0, "to": healed, "owner": "bob" }, last]);
     json!({
         "to": to,
@@ -35,7 +36,8 @@ fn ending(to: u32, tail: u32) -> Value {
 async fn the_last_labels_are_whole_at_any_width_and_after_any_time() {
     let dir = temporary();
     let page = dir.path().join("index.html");
-    let (style, script) = (web::STYLE, web::bundle(&[web::TIMELINE]));
+    let style = web::STYLE;
+    let script = web::bundle(&[web::TIMELINE]);
     std::fs::write(&page, format!("<!doctype html><style>{style}</style><script>{script}</script><body>")).unwrap();
     let Some(browser) = Browser::open(&page, &[]).await else { return };
     let endings = [12_000, 25_000, 120_000, 3_600_000].map(|to| [1, 300, 4_000].map(|tail| ending(to, tail)));

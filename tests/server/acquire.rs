@@ -101,7 +101,8 @@ fn a_membership_belongs_to_the_lease_of_the_latest_join() {
     in_both_modes(|api| {
         let member = "groups/web/members/a";
         let join = || api.send("PUT", member, r#"{"ttl_ms":600000,"meta":{"port":80}}"#).json();
-        let (first, second) = (join(), join());
+        let first = join();
+        let second = join();
         assert_eq!((api.keep_alive(&first), api.keep_alive(&second)), (412, 200));
 
         api.revoke(&first);

@@ -85,7 +85,8 @@ impl Resolver {
 fn black_hole(ip: &str, port: u16) -> (TcpListener, Vec<TcpStream>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
     let _inside = runtime.enter();
-    let (socket, address) = (tokio::net::TcpSocket::new_v4().unwrap(), format!("{ip}:{port}").parse().unwrap());
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    let address = format!("{ip}:{port}").parse().unwrap();
     socket.bind(address).unwrap();
     let listener = socket.listen(1).unwrap().into_std().unwrap();
     let queued = std::iter::from_fn(|| TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok());
@@ -100,7 +101,8 @@ fn a_call_goes_on_to_the_next_address_of_a_name_whatever_is_wrong_with_the_first
     let _silent = black_hole("127.0.0.2", port);
     let _frozen = TcpListener::bind(("127.0.0.3", port)).unwrap();
     // This node waits for a peer, and answers 503. It ends with its standard input.
-    let (at, peer) = (format!("127.0.0.4:{port}"), format!("127.0.0.1:{}", free_port()));
+    let at = format!("127.0.0.4:{port}");
+    let peer = format!("127.0.0.1:{}", free_port());
     let seeds = format!("{peer},127.0.0.1:{}", free_port());
     let mut serve = Command::new(QUORATE);
     serve.args(["serve", "--exit-with-stdin", "--http", &at, "--peer", &peer, "--seeds", &seeds, "--data"]);
@@ -214,7 +216,8 @@ fn the_cluster_command_compares_the_cluster_ids_of_all_addresses_of_a_name() {
 fn one_name_as_the_seed_bootstraps_one_cluster_and_only_with_an_expected_number() {
     let Some(resolver) = Resolver::build() else { return };
     resolver.set("127.0.0.1 127.0.0.2 127.0.0.3 ::1");
-    let (peer, port) = (free_port(), free_port());
+    let peer = free_port();
+    let port = free_port();
     let start = |id: usize, flags: &[&str]| {
         let mut serve =
             resolver.command("", &["serve", "--exit-with-stdin", "--found-after-ms=0", "--allow-host=registry"]);

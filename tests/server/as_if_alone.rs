@@ -59,7 +59,8 @@ fn each_signal_arrives_once_whether_it_goes_to_the_process_or_to_its_group() {
         let mut command = shell(&nodes, &format!("exec {wrapper} python3 -c \"$COUNTER\""));
         let job = Job::start(command.env("COUNTER", COUNTER).stdout(output.stdio()));
         until("it is ready", || output.text().ends_with('\n'));
-        let (mut expected, pid) = (output.text(), job.0.id());
+        let mut expected = output.text();
+        let pid = job.0.id();
         let numbers = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2, libc::SIGWINCH, libc::SIGALRM, libc::SIGPIPE];
         let numbers = numbers.into_iter().chain([libc::SIGINT, libc::SIGTERM, libc::SIGTSTP, libc::SIGRTMIN() + 3]);
         for number in numbers {
@@ -151,7 +152,8 @@ fn the_terminal_and_job_control_work_as_without_quorate() {
     if lacks("script") || lacks("bash") {
         return;
     }
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     for wrapper in WRAPPERS {
         let mut terminal = Terminal::open(&nodes, dir.path());
         // A script can read after the command, also if that took the terminal and was killed.
@@ -183,7 +185,8 @@ fn a_command_that_makes_its_own_process_group_keeps_the_terminal() {
     if lacks("script") || lacks("bash") || lacks("perl") {
         return;
     }
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     for wrapper in WRAPPERS {
         let mut terminal = Terminal::open(&nodes, dir.path());
         // The reader is a child of the command, or the command itself.

@@ -14,7 +14,8 @@ use test_support::{skipped, temporary};
 use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
-    let (file, data) = (file.to_str().unwrap(), data.to_str().unwrap());
+    let file = file.to_str().unwrap();
+    let data = data.to_str().unwrap();
     quorate(&[&["restore", file, "--data", data, "--name", "node-1"][..], more].concat())
 }
 
@@ -186,7 +187,8 @@ fn restore_names_the_leases_to_wait_for_and_the_risk_of_not_waiting() {
 #[test]
 fn c11_tokens_rise_across_restores_of_one_backup_and_of_a_restored_cluster() {
     let dir = temporary();
-    let (first, later) = (dir.path().join("first"), dir.path().join("later"));
+    let first = dir.path().join("first");
+    let later = dir.path().join("later");
     let original = Nodes::start(1, &[]);
     let mut last = token(original.http_port(0), "n", "a");
     take(&original, 0, &first);
@@ -216,7 +218,8 @@ fn c11_tokens_rise_across_restores_of_one_backup_and_of_a_restored_cluster() {
 fn data_and_backups_are_private_and_a_new_volume_counts_as_empty() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
-    let (file, volume) = (dir.path().join("backup"), dir.path().join("volume"));
+    let file = dir.path().join("backup");
+    let volume = dir.path().join("volume");
     take(&nodes, 0, &file);
     std::fs::create_dir_all(volume.join("lost+found")).unwrap();
     let done = restore(&file, &volume, &[]);
@@ -263,7 +266,8 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
     let nodes = Nodes::start(1, &[]);
     token(nodes.http_port(0), "n", "a");
     let dir = temporary();
-    let (file, older) = (dir.path().join("backup"), dir.path().join("older"));
+    let file = dir.path().join("backup");
+    let older = dir.path().join("older");
     take(&nodes, 0, &file);
     let whole = std::fs::read(&file).unwrap();
     std::fs::remove_file(&file).unwrap();
@@ -307,7 +311,8 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
     }
     let nodes = Nodes::start(1, &[]);
     let meta = format!("{{\"x\":\"{}\"}}", "x".repeat(16_000));
-    let (batches, each) = (80, 60);
+    let batches = 80;
+    let each = 60;
     for batch in 0..batches {
         let command = |at| format!("{{\"register\":{{\"name\":\"n{batch}-{at}\",\"owner\":\"a\",\"meta\":{meta}}}}}");
         let commands = (0..each).map(command).collect::<Vec<_>>().join(",");
@@ -378,7 +383,8 @@ fn the_golden_backup_is_restored() {
 
 #[test]
 fn a_backup_does_not_give_a_frozen_server_half_of_its_long_timeout() {
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoints = format!("http://{},http://127.0.0.1:{}", frozen.local_addr().unwrap(), nodes.http_port(0));
     let began = Instant::now();

@@ -48,7 +48,8 @@ impl Network {
         let valve = Valve::default();
         let forward = |&server: &u16| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-            let (port, valve) = (listener.local_addr().unwrap().port(), valve.clone());
+            let port = listener.local_addr().unwrap().port();
+            let valve = valve.clone();
             thread::spawn(move || {
                 for client in listener.incoming().flatten() {
                     let Ok(server) = TcpStream::connect(("127.0.0.1", server)) else { continue };
@@ -90,7 +91,8 @@ impl LogPipe {
     pub fn open() -> Self {
         let (reader, writer) = io::pipe().unwrap();
         let pipe = Self { writer, valve: Valve::default(), received: Arc::default() };
-        let (valve, received) = (pipe.valve.clone(), pipe.received.clone());
+        let valve = pipe.valve.clone();
+        let received = pipe.received.clone();
         thread::spawn(move || valve.copy(reader, |bytes| received.lock().unwrap().write_all(bytes)));
         pipe
     }

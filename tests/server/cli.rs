@@ -35,7 +35,8 @@ pub fn expect(port: u16, args: &[&str], code: i32, text: &str) -> String {
 #[test]
 fn commands_on_names_and_groups_have_reliable_exit_codes() {
     let nodes = Nodes::start(3, &[]);
-    let (one, two) = (nodes.http_port(0), nodes.http_port(1));
+    let one = nodes.http_port(0);
+    let two = nodes.http_port(1);
     for mode in ["cp", "ap"] {
         let at = |args: &[&'static str]| [args, &["--mode", mode]].concat();
         expect(one, &at(&["register", "billing", "--owner", "a"]), 0, "billing is a's, token ");
@@ -122,7 +123,8 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
 fn errors_say_what_the_user_can_do() {
     let nodes = Nodes::start(1, &[]);
     let (http, peer) = nodes.ports[0];
-    let (at_peer, by_tls) = (format!("http://127.0.0.1:{peer}"), format!("https://127.0.0.1:{http}"));
+    let at_peer = format!("http://127.0.0.1:{peer}");
+    let by_tls = format!("https://127.0.0.1:{http}");
     let ca = Authority::new().file(nodes.dir.path(), "ca");
     let ca = ca.to_str().unwrap();
     for (args, code, text) in [

@@ -9,7 +9,8 @@ use super::nodes::{Nodes, QUORATE};
 #[test]
 fn leases_batches_and_watches_in_both_modes() {
     let nodes = Nodes::start(2, &[]);
-    let (one, two) = (nodes.http_port(0), nodes.http_port(1));
+    let one = nodes.http_port(0);
+    let two = nodes.http_port(1);
     for mode in ["cp", "ap"] {
         let at = |args: &[&'static str]| [args, &["--mode", mode]].concat();
         let made = expect(one, &at(&["lease", "create", "--ttl", "60s", "--json"]), 0, "");

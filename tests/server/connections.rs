@@ -37,7 +37,8 @@ fn request(call: &str, body: &str) -> String {
 #[test]
 fn every_complete_request_is_answered() {
     let nodes = Nodes::start(1, &[]);
-    let (register, long) = (request("PUT /v1/cp/names/a", r#"{"owner":"o"}"#), "x".repeat(12 << 20));
+    let register = request("PUT /v1/cp/names/a", r#"{"owner":"o"}"#);
+    let long = "x".repeat(12 << 20);
     let cases: [(String, &[&str]); 13] = [
         (register.clone(), &["201"]),
         (register.repeat(3), &["200"; 3]),
@@ -102,7 +103,8 @@ fn a_node_with_1024_descriptors_lives_and_writes_beside_1100_idle_connections() 
     own.current = own.maximum;
     let _ = setrlimit(Resource::Nofile, own);
     let nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let (port, serve) = (nodes.http_port(0), nodes.command(0));
+    let port = nodes.http_port(0);
+    let serve = nodes.command(0);
     let mut limited = std::process::Command::new("sh");
     limited.args(["-c", "ulimit -n 1024 && exec \"$@\"", "sh"]).arg(serve.get_program()).args(serve.get_args());
     let piped = std::process::Stdio::piped;

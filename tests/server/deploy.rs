@@ -72,7 +72,9 @@ fn static_program() -> PathBuf {
 fn is_static(program: &[u8]) -> bool {
     let number =
         |at: usize, len: usize| program[at..at + len].iter().rev().fold(0_usize, |n, b| n << 8 | usize::from(*b));
-    let (at, size, count) = (number(32, 8), number(54, 2), number(56, 2));
+    let at = number(32, 8);
+    let size = number(54, 2);
+    let count = number(56, 2);
     const INTERPRETER: usize = 3;
     (0..count).all(|header| number(at + header * size, 4) != INTERPRETER)
 }

@@ -36,7 +36,8 @@ impl Dev {
             .spawn()
             .unwrap();
         let said = Arc::<Mutex<String>>::default();
-        let (lines, kept) = (BufReader::new(child.stdout.take().unwrap()).lines(), said.clone());
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let kept = said.clone();
         std::thread::spawn(move || {
             lines.map_while(Result::ok).for_each(|line| *kept.lock().unwrap() += &(line + "\n"))
         });

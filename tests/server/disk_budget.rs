@@ -149,7 +149,8 @@ struct Extremes {
 /// write was rejected for lack of room.
 fn overwrite(nodes: &Nodes, table: TableShape, time: Duration) -> (Extremes, bool) {
     const WRITERS: usize = 4;
-    let (until, mut extremes) = (Instant::now() + time, Extremes { log_file: 0, snapshot_file: 0, free: u64::MAX });
+    let until = Instant::now() + time;
+    let mut extremes = Extremes { log_file: 0, snapshot_file: 0, free: u64::MAX };
     let write = |first: usize| {
         let rounds = (first..).step_by(WRITERS).take_while(|_| Instant::now() < until);
         let statuses = Vec::from_iter(rounds.map(|round| table.write(nodes, round, 9_000).status));

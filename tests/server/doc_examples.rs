@@ -56,7 +56,8 @@ impl DocCommand {
 }
 
 fn blocks(page: &str) -> Vec<Block> {
-    let (mut blocks, mut comment) = (Vec::new(), "");
+    let mut blocks = Vec::new();
+    let mut comment = "";
     let mut lines = page.lines().enumerate();
     while let Some((number, line)) = lines.next() {
         let Some(language) = line.strip_prefix("```") else {

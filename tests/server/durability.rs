@@ -53,7 +53,9 @@ fn kill_all_again_and_again(rounds: usize) {
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for writer in 0..WRITERS {
-                let (port, stop, acknowledged) = (nodes.http_port(writer % 3), &stop, &acknowledged);
+                let port = nodes.http_port(writer % 3);
+                let stop = &stop;
+                let acknowledged = &acknowledged;
                 scope.spawn(move || write(port, writer, round, stop, acknowledged));
             }
             // Each round kills the nodes at a different point of the disk's and Raft's work.

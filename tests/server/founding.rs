@@ -75,7 +75,8 @@ async fn the_metrics_of_a_waiting_node_need_a_token_too() {
     waits(&nodes, 0, &format!("no answer from 127.0.0.1:{} of --seeds", nodes.ports[1].1));
     assert_eq!(http(nodes.http_port(0), "GET", "/metrics", "").unwrap().status, 401);
     for (token, status) in [("wrong", 401), (token, 200)] {
-        let (addr, bearer) = (([127, 0, 0, 1], nodes.http_port(0)).into(), format!("Bearer {token}"));
+        let addr = ([127, 0, 0, 1], nodes.http_port(0)).into();
+        let bearer = format!("Bearer {token}");
         assert_eq!(Stream::open(addr, "/metrics", &[("Authorization", &bearer)]).await.status(), status);
     }
 }
@@ -94,7 +95,8 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     until("the survivor has it", || owner(&nodes, 1, "last", "stale") == 200);
     nodes.kill_all();
     let mut revived = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let (from, data) = (nodes.data(1), revived.data(0));
+    let from = nodes.data(1);
+    let data = revived.data(0);
     let peer = format!("127.0.0.1:{}", revived.ports[0].1);
     let args = ["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--peer", &peer];
     let args = [&args[..], &["--name", "node-1"]].concat();
@@ -125,7 +127,8 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     // The advice for a damaged survivor does not lead back to the same command.
     for (at, file) in [(0, "identity.json"), (2, "cp.owner")] {
         fs::write(nodes.data(at).join(file), "damaged").unwrap();
-        let (from, data) = (nodes.data(at), format!("{}-{file}", data.display()));
+        let from = nodes.data(at);
+        let data = format!("{}-{file}", data.display());
         let error = stderr(&quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &data]));
         assert!(error.contains("or restore a backup") && !error.contains("--replace"), "{error}");
     }

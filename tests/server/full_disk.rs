@@ -53,7 +53,8 @@ async fn a_log_is_not_copied_into_the_last_space_of_its_disk() {
     }
     let parent = temporary();
     let data = parent.path().join("data");
-    let (disk, path) = (NodeDisk::new(&data).unwrap(), data.join("raft"));
+    let disk = NodeDisk::new(&data).unwrap();
+    let path = data.join("raft");
     let store = open_log(&path, false);
     for at in 0..100 {
         store.0.clone().blocking_append((at * 2_000..at * 2_000 + 2_000).map(entry)).await.unwrap();

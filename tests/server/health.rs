@@ -45,11 +45,12 @@ fn another_server_at_the_port_is_not_taken_for_a_node() {
 fn a_node_with_tls_and_credentials_can_be_asked() {
     let dir = temporary();
     // The certificate is for another name than the address, and clients have another authority.
-    let (authority, clients) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let clients = Authority::new();
     let files = authority.issue(dir.path(), "http", "registry.example");
     let client_ca = clients.file(dir.path(), "clients").display().to_string();
-    let (own_ca, credentials) =
-        (authority.file(dir.path(), "ca").display().to_string(), dir.path().join("credentials"));
+    let own_ca = authority.file(dir.path(), "ca").display().to_string();
+    let credentials = dir.path().join("credentials");
     std::fs::write(&credentials, new_credential(&["boss", "--admin"]).1).unwrap();
     let locks = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--credentials", credentials.to_str().unwrap()];
     for (ca, ready) in [(None, 0), (Some(&own_ca), 0), (Some(&client_ca), 1)] {

@@ -14,7 +14,8 @@ const BOUND: &str = r#"{"owner":"o","lease":"l"}"#;
 /// first one has registered `x` with a lease, and `fixed` without one.
 fn with_hidden_name() -> Nodes {
     let nodes = Nodes::start(3, &["--enable-faults"]);
-    let (first, second) = (nodes.http_port(0), nodes.http_port(1));
+    let first = nodes.http_port(0);
+    let second = nodes.http_port(1);
     assert_eq!(http(first, "PUT", "/v1/ap/names/fixed", r#"{"owner":"o"}"#).unwrap().status, 201);
     assert_eq!(http(first, "POST", "/v1/ap/leases", LEASE).unwrap().status, 201);
     assert_eq!(http(first, "PUT", "/v1/ap/names/x", BOUND).unwrap().status, 201);

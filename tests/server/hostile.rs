@@ -121,8 +121,11 @@ impl Caller {
 
     fn request(&mut self) -> (&'static str, String, String) {
         let mode = if self.rng.random_bool(0.5) { "ap" } else { "cp" };
-        let (name, token, other) = (self.name(), self.token(), self.token());
-        let (n, plain) = (number(&mut self.rng), name.replace("%2F", "/"));
+        let name = self.name();
+        let token = self.token();
+        let other = self.token();
+        let n = number(&mut self.rng);
+        let plain = name.replace("%2F", "/");
         let condition = match self.rng.random_range(0..5) {
             0 => format!("?token={token}"),
             1 => "?takeover=true".to_owned(),
@@ -223,7 +226,8 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
     let votes = [SmallRequest::Vote(vote(2)), SmallRequest::PreVote(vote(3))];
     let votes = votes.iter().map(|vote| rpc::encode_small(vote).into()).collect();
 
-    let (name, owner) = ("billing/x".parse().unwrap(), "liar".parse().unwrap());
+    let name = "billing/x".parse().unwrap();
+    let owner = "liar".parse().unwrap();
     let register = Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Takeover };
     let step = Step::Command(Command { action: register, node: LIAR, at: UnixMillis(0) });
     let lease = || "1".parse::<LeaseId>().unwrap();
@@ -321,7 +325,8 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
         if purpose == Purpose::Probe {
             continue;
         }
-        let (mut accepted, heard) = (links.accept(purpose), heard.clone());
+        let mut accepted = links.accept(purpose);
+        let heard = heard.clone();
         tokio::spawn(async move {
             let mut number = 0;
             while let Some(link) = accepted.recv().await {
@@ -336,7 +341,8 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
     let mut sent = 0;
     while Instant::now() < until {
         sleep(Duration::from_millis(1)).await;
-        let (purpose, to) = (*PURPOSES.choose(&mut rng).unwrap(), rng.random_range(0..ports.len()));
+        let purpose = *PURPOSES.choose(&mut rng).unwrap();
+        let to = rng.random_range(0..ports.len());
         let address = format!("127.0.0.1:{}", ports[to]);
         // Payloads of one purpose are also tried on the connections of another.
         let from = if rng.random_bool(0.9) { purpose } else { *PURPOSES.choose(&mut rng).unwrap() };
@@ -402,7 +408,8 @@ fn unfinished_frames_of_outsiders_take_little_memory() {
 #[test]
 #[ignore = "long: a minute of hostile input"]
 fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
-    let (seed, seconds) = (setting("QUORATE_HOSTILE_SEED", 1), setting("QUORATE_HOSTILE_SECONDS", 60));
+    let seed = setting("QUORATE_HOSTILE_SEED", 1);
+    let seconds = setting("QUORATE_HOSTILE_SECONDS", 60);
     println!("seed {seed}, {seconds} s");
     let dir = temporary();
     let mint = |args: &[&str]| {

@@ -103,7 +103,8 @@ fn a_leader_whose_disk_hangs_hands_over_on_request_and_is_removed_and_stopped() 
         // So long that the leader does not resign by itself.
         let mut nodes = Nodes::start(3, &["--enable-faults", "--election-timeout-ms", "20000"]);
         let ill = leader(&nodes, 0, None);
-        let (well, id) = ((ill + 1) % 3, (ill + 1).to_string());
+        let well = (ill + 1) % 3;
+        let id = (ill + 1).to_string();
         write(&nodes, well, "before");
         hang_disk(&nodes, ill);
         assert_eq!(register(&nodes, well, "stuck", 300).status, 504);
@@ -129,7 +130,8 @@ fn refused_batches_with_long_metas_do_not_make_other_writes_unknown() {
     for (batches, len) in [(8, 1_000), (48, 64)] {
         let batch = json!({"commands": vec![json!({"register": {"name": "t", "owner": "b"}}); len]}).to_string();
         scope(|threads| {
-            let (nodes, batch) = (&nodes, &batch);
+            let nodes = &nodes;
+            let batch = &batch;
             for at in 0..batches {
                 threads.spawn(move || {
                     let answer = call(nodes, through, "POST", "/v1/cp/batch?timeout_ms=9000", batch);

@@ -26,7 +26,8 @@ fn a_page_ends_after_a_mebibyte_of_metas_and_has_a_cursor() {
             ("groups/g/members", "members", [66, 24, 0]),
             ("leases/l", "entries", [66, 66, 48]),
         ] {
-            let (mut found, mut after) = (Vec::new(), String::new());
+            let mut found = Vec::new();
+            let mut after = String::new();
             loop {
                 let page = call("GET", &format!("/v1/{mode}/{list}?limit=1000{after}"), "").json();
                 found.push(page[field].as_array().unwrap().len());

@@ -344,7 +344,8 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
 async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard() {
     let _turn = BROWSERS.read().await;
     let rights = Rights { name: "ops".parse().unwrap(), read: vec![], write: vec![], admin: true };
-    let (credential, dir) = (create_credential(&rights), temporary());
+    let credential = create_credential(&rights);
+    let dir = temporary();
     let file = dir.path().join("credentials");
     fs::write(&file, credential.line).unwrap();
     let nodes = Nodes::start(3, &["--credentials", file.to_str().unwrap()]);

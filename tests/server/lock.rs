@@ -40,7 +40,8 @@ fn commands_with_the_same_lock_run_one_after_the_other() {
     let script = format!("n=$(cat {0}); sleep 0.05; echo $((n + 1)) > {0}", counter.display());
     let all = [nodes.http_port(0), nodes.http_port(1), nodes.http_port(2)];
     let contenders = (0..3).map(|at| {
-        let (script, ports) = (script.clone(), [all[at], all[(at + 1) % 3]]);
+        let script = script.clone();
+        let ports = [all[at], all[(at + 1) % 3]];
         std::thread::spawn(move || {
             for _ in 0..4 {
                 let output = lock(&ports, &["counter"], &script).output().unwrap();
@@ -58,7 +59,8 @@ fn commands_with_the_same_lock_run_one_after_the_other() {
 fn a_command_is_stopped_before_another_one_gets_its_name() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let dir = temporary();
-    let (beats, taken) = (dir.path().join("beats"), dir.path().join("taken"));
+    let beats = dir.path().join("beats");
+    let taken = dir.path().join("taken");
     // This command and its child ignore SIGTERM.
     let stubborn = format!("trap '' TERM; (while :; do date +%s%N >> {0}; sleep 0.02; done) & wait", beats.display());
     let first = lock(&[nodes.http_port(0)], &["job", "--ttl", "3s"], &stubborn).spawn().unwrap();
@@ -140,8 +142,10 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
 
 #[test]
 fn a_lock_says_once_that_it_reaches_no_server_and_then_who_has_the_name() {
-    let (mut nodes, dir) = (Nodes::start(1, &[]), temporary());
-    let (port, log) = (nodes.http_port(0), dir.path().join("log"));
+    let mut nodes = Nodes::start(1, &[]);
+    let dir = temporary();
+    let port = nodes.http_port(0);
+    let log = dir.path().join("log");
     assert_eq!(http(port, "PUT", "/v1/cp/names/x", r#"{"owner":"me"}"#).unwrap().status, 201);
     nodes.kill(0);
     let mut command = lock(&[port], &["x", "--timeout-ms", "300"], "exit 0");

@@ -44,7 +44,8 @@ struct Holder {
 
 impl Holder {
     fn start(port: u16, name: &str, rest: &str, output: impl Fn() -> Stdio) -> Self {
-        let (dir, network) = (temporary(), Network::to(&[port]));
+        let dir = temporary();
+        let network = Network::to(&[port]);
         let mut command = lock(&network.ports, &[name, "--ttl", "3s"], &format!("{WORKERS}{rest}"));
         let job = Job::start(command.current_dir(&dir).stdout(output()).stderr(output()));
         until("all workers work", || {
@@ -72,7 +73,8 @@ impl Holder {
 /// Runs each case in a thread of its own, against one node.
 fn each<T: Sync>(cases: &[(&str, T)], test: impl Fn(u16, &str, &T) + Sync) {
     let nodes = Nodes::start(1, &[]);
-    let (port, test) = (nodes.http_port(0), &test);
+    let port = nodes.http_port(0);
+    let test = &test;
     std::thread::scope(|scope| {
         for (name, case) in cases {
             scope.spawn(move || test(port, name, case));
@@ -124,7 +126,8 @@ fn all_descendants_end_in_time_when_lock_is_cut_off_and_cannot_write() {
 
 #[test]
 fn a_killed_guard_takes_the_command_along_but_not_what_was_started_before_lock() {
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     let bystander = "(until [ -e go ] || [ ! -e here ]; do sleep 0.05; done; echo alive > bystander)";
     let script = format!(r#"touch here; {bystander} & exec "$0" lock job -- sh -c "$1""#);
     let killer = "setsid sleep 30 & echo $! > worker; kill -9 $PPID; wait";
@@ -162,7 +165,8 @@ fn a_process_that_changes_its_id_all_the_time_is_killed() {
 
 #[test]
 fn a_descendant_gets_sigterm_and_time_to_end_well() {
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     let network = Network::to(&[nodes.http_port(0)]);
     let worker = "trap 'echo clean > ended; exit' TERM; while echo x > begun; do sleep 0.05 & wait; done";
     let mut command = lock(&network.ports, &["job", "--ttl", "5s"], r#"setsid sh -c "$WORKER"; echo next > line"#);

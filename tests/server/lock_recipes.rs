@@ -34,7 +34,8 @@ pub fn machine(dir: &Path, port: u16, name: &str, script: &str) -> Job {
 
 #[test]
 fn the_daemon_of_the_readme_runs_once_and_its_machine_is_a_candidate_again_after_a_cut() {
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     // The shorter ttl only saves time.
     let script = block("README.md", "quorate lock").replace(" -- ", " --ttl 3s -- ");
     let daemon = "echo $MACHINE >> starts; until rm crash; do sleep 0.05; done; exit 1";
@@ -55,7 +56,8 @@ fn the_daemon_of_the_readme_runs_once_and_its_machine_is_a_candidate_again_after
 
 #[test]
 fn the_nightly_job_succeeds_once_each_night() {
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     let script = block("docs/recipes.md", "night=");
     install(&dir.path().join("backup"), "sleep 0.2; if rm failure; then echo failed; false; else echo ok; fi >> runs");
     let night = |date: &str, machines: usize| {

@@ -103,7 +103,8 @@ fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_li
 #[test]
 fn a_learner_is_ready_without_a_vote_and_gets_one_only_from_an_admin() {
     let mut nodes = Nodes::start(1, &[]);
-    let (learner, voter) = (nodes.join(0, &["--learner"]), nodes.join(0, &[]));
+    let learner = nodes.join(0, &["--learner"]);
+    let voter = nodes.join(0, &[]);
     [learner, voter].into_iter().for_each(|at| nodes.wait_ready(at));
     assert_eq!(
         roles(&nodes, 0).into_iter().map(|(_, role, _)| role).collect::<Vec<_>>(),

@@ -79,7 +79,8 @@ fn until_read(port: u16, args: &[&str]) {
 #[test]
 fn a_message_is_sent_by_one_process_and_read_by_another() {
     let nodes = Nodes::start(2, &[]);
-    let (one, two) = (nodes.http_port(0), nodes.http_port(1));
+    let one = nodes.http_port(0);
+    let two = nodes.http_port(1);
     for mode in ["cp", "ap"] {
         let at = |args: &[&'static str]| [args, &["--mode", mode]].concat();
         expect(one, &at(&["send", "billing", "1"]), 1, "not found: billing");
@@ -166,7 +167,8 @@ fn members_are_removed_through_any_server_whether_or_not_the_client_reaches_the_
     for extra in [&[][..], &["--advertise-http", "http://127.0.0.1:1"]] {
         let nodes = Nodes::start(3, extra);
         let leader = roles(nodes.http_port(0)).iter().position(|(_, role)| role == "leader").unwrap();
-        let (asked, removed) = ((leader + 1) % 3, ((leader + 2) % 3 + 1).to_string());
+        let asked = (leader + 1) % 3;
+        let removed = ((leader + 2) % 3 + 1).to_string();
         let remove = ["cluster", "remove", &removed, "--timeout-ms", "20000"];
         expect(nodes.http_port(asked), &remove, 0, &format!("node {removed} is removed"));
     }

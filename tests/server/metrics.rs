@@ -203,7 +203,8 @@ int fdatasync(int file) {
 #[test]
 fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
     let tools = temporary();
-    let (source, library) = (tools.path().join("slow.c"), tools.path().join("slow.so"));
+    let source = tools.path().join("slow.c");
+    let library = tools.path().join("slow.so");
     fs::write(&source, SLOW_DISK).unwrap();
     let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
     if !cfg!(target_os = "linux") || !compiled.is_ok_and(|status| status.success()) {
@@ -220,7 +221,8 @@ fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
     fs::write(tools.path().join(format!("slow-{}", leader + 1)), "").unwrap();
 
     // Clients write, and wait.
-    let (begun, mut written) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut written = 0;
     let cause = "the disk of";
     while !nodes.log(leader).contains(cause) {
         assert!(begun.elapsed() < SOON, "the log does not say why writes are slow:\n{}", nodes.log(leader));

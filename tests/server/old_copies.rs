@@ -150,7 +150,8 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
     // The advice works.
     nodes.kill_all();
     let mut revived = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let (from, data) = (nodes.data(a), revived.data(0));
+    let from = nodes.data(a);
+    let data = revived.data(0);
     let done =
         quorate(&["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--name", "node-1"]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));

@@ -74,7 +74,9 @@ fn check_streams(dir: &Path, port: u16) {
 
 #[test]
 fn streams_pass_an_nginx_with_default_settings() {
-    let (nodes, dir, port) = (Nodes::start(1, &[]), temporary(), free_port());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
+    let port = free_port();
     let server = format!(
         "server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{}; }} }}",
         nodes.http_port(0)
@@ -85,7 +87,9 @@ fn streams_pass_an_nginx_with_default_settings() {
 
 #[test]
 fn the_printed_configuration_of_nginx_works_while_a_node_is_down() {
-    let (nodes, dir, port) = (Nodes::start(1, &[]), temporary(), free_port());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
+    let port = free_port();
     let mut directives = printed_block("proxy_pass").replace("listen 7400", &format!("listen 127.0.0.1:{port}"));
     for (host, real) in [(1, free_port()), (2, nodes.http_port(0)), (3, nodes.http_port(0))] {
         directives = directives.replace(&format!("10.0.0.{host}:7401"), &format!("127.0.0.1:{real}"));
@@ -103,7 +107,8 @@ struct Prometheus {
 impl Prometheus {
     fn start(dir: &Path, jobs: &str) -> Option<Self> {
         fs::write(dir.join("prometheus.yml"), format!("global: {{scrape_interval: 1s}}\n{jobs}")).unwrap();
-        let (mut command, port) = (Command::new("prometheus"), free_port());
+        let mut command = Command::new("prometheus");
+        let port = free_port();
         command.current_dir(dir).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
         let Ok(child) = command.arg(format!("--web.listen-address=127.0.0.1:{port}")).stderr(Stdio::null()).spawn()
         else {
@@ -123,7 +128,8 @@ impl Prometheus {
 
 #[test]
 fn prometheus_keeps_its_targets_while_its_server_is_cut_off() {
-    let (nodes, dir) = (Nodes::start(3, &["--enable-faults"]), temporary());
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    let dir = temporary();
     // The second job is the control: it takes whatever the server has.
     let url = format!("http://127.0.0.1:{}/v1/ap/groups/web/http_sd", nodes.http_port(0));
     let jobs = [("careful", ""), ("trusting", "?allow_unsure=true")].map(|(job, query)| {
@@ -153,7 +159,8 @@ fn prometheus_keeps_its_targets_while_its_server_is_cut_off() {
 
 #[test]
 fn with_the_printed_recipe_no_member_changes_its_scrape_or_spoils_the_list() {
-    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
     let port = nodes.http_port(0);
     let forged =
         json!({ "job": "other", "instance": "other", "__metrics_path__": "/v1/cluster", "__address__": "a:1" });

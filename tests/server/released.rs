@@ -49,7 +49,8 @@ fn the_data_directory_of_each_release_is_read() {
 fn the_backup_of_each_release_is_restored() {
     for release in releases() {
         check(&release, |data| {
-            let (file, data) = (release.join("table.backup"), data.to_str().unwrap());
+            let file = release.join("table.backup");
+            let data = data.to_str().unwrap();
             // This machine's clock may be behind the backup.
             let flags = ["--data", data, "--name", "node-1", "--revision-above", "1000"];
             let done = quorate(&[&["restore", file.to_str().unwrap()], &flags[..]].concat());

@@ -86,7 +86,8 @@ fn is_reset(socket: &TcpStream) -> bool {
 #[tokio::test]
 async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps_them() {
     // Two tokens of one name, as during a rotation.
-    let (boss, stolen) = (credential("boss", &[], true), credential("boss", &[], true));
+    let boss = credential("boss", &[], true);
+    let stolen = credential("boss", &[], true);
     let narrowed = credential("team", &["old"], false);
     let node = Guarded::start(&[&boss.line, &stolen.line, &narrowed.line]);
     let paths = ["/v1/cp/watch?name=n", "/v1/ap/watch?name=n", "/v1/cp/inbox/o"];
@@ -127,9 +128,11 @@ async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps
 
 #[tokio::test]
 async fn a_bad_line_shows_in_a_metric_and_does_not_cancel_a_revocation() {
-    let (boss, stolen) = (credential("boss", &[], true), credential("team", &[""], false));
+    let boss = credential("boss", &[], true);
+    let stolen = credential("team", &[""], false);
     let node = Guarded::start(&[&boss.line, &stolen.line]);
-    let (kept, doomed) = (node.unread(&boss, "/v1/cp/watch"), node.unread(&stolen, "/v1/cp/watch"));
+    let kept = node.unread(&boss, "/v1/cp/watch");
+    let doomed = node.unread(&stolen, "/v1/cp/watch");
     assert!(node.reload_failed(&boss, 0));
     node.rewrite(&["{oops", &boss.line]);
     until("the stream is cut off", || is_reset(&doomed));
@@ -142,7 +145,8 @@ async fn a_bad_line_shows_in_a_metric_and_does_not_cancel_a_revocation() {
 
 #[tokio::test]
 async fn an_inbox_that_may_not_have_a_message_is_not_counted_as_a_receiver() {
-    let (boss, nobody) = (credential("boss", &[], true), credential("nobody", &[], false));
+    let boss = credential("boss", &[], true);
+    let nobody = credential("nobody", &[], false);
     let node = Guarded::start(&[&boss.line, &nobody.line]);
     let _inboxes = [&boss, &nobody].map(|by| node.unread(by, "/v1/ap/inbox/o"));
     node.call(&boss, "PUT", "/v1/ap/names/n", r#"{"owner":"o"}"#).await;

@@ -63,7 +63,9 @@ impl SecuredCluster {
     }
 
     fn node(&self, id: u64, more: &[&str]) -> SecuredNode {
-        let (http, peer, name) = (free_port(), format!("127.0.0.1:{}", free_port()), format!("node-{id}"));
+        let http = free_port();
+        let peer = format!("127.0.0.1:{}", free_port());
+        let name = format!("node-{id}");
         let log = fs::File::create(self.dir.path().join(format!("log-{id}"))).unwrap();
         let child = Command::new(QUORATE)
             .args(["serve", "--exit-with-stdin", "--name", &name, "--data", &self.file(&format!("data-{id}"))])
@@ -126,7 +128,8 @@ fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
     until("it says why", || secured.log(3).contains("do not trust each other's certificates"));
 
     // Mixing up HTTP and HTTPS gives an error that says so.
-    let (clear, locked) = (at.replace("https", "http"), secured.by("boss", &at, &["whereis", "x"]));
+    let clear = at.replace("https", "http");
+    let locked = secured.by("boss", &at, &["whereis", "x"]);
     assert_eq!(locked.status.code(), Some(0), "{}", stderr(&locked));
     let message = stderr(&secured.by("boss", &clear, &["whereis", "x", "--timeout-ms", "500"]));
     assert!(message.contains("this server speaks TLS: use https://"), "{message}");

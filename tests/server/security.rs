@@ -136,10 +136,13 @@ async fn certificates_are_renewed_while_a_node_runs() {
 #[tokio::test]
 async fn with_a_client_authority_only_its_clients_are_accepted() {
     let dir = temporary();
-    let (authority, clients) = (Authority::new(), Authority::new());
-    let (ca, client_ca) = (authority.file(dir.path(), "ca"), clients.file(dir.path(), "clients"));
+    let authority = Authority::new();
+    let clients = Authority::new();
+    let ca = authority.file(dir.path(), "ca");
+    let client_ca = clients.file(dir.path(), "clients");
     let files = authority.issue(dir.path(), "http", "localhost");
-    let (own, foreign) = (clients.issue(dir.path(), "own", "client"), authority.issue(dir.path(), "foreign", "client"));
+    let own = clients.issue(dir.path(), "own", "client");
+    let foreign = authority.issue(dir.path(), "foreign", "client");
     let flags = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--tls-client-ca", client_ca.to_str().unwrap()];
     let node = SingleNode::start(dir, &flags);
     let connector = tls(&ca, Some(&own));
@@ -218,7 +221,8 @@ fn start_and_stop(flags: &[&str]) -> Output {
 
 #[test]
 fn an_unprotected_address_is_warned_of_unless_it_is_loopback() {
-    let (http, peer) = (free_port(), free_port());
+    let http = free_port();
+    let peer = free_port();
     let flags = |host: &str| [format!("{host}:{http}"), format!("{host}:{peer}")];
     let [open_http, open_peer] = flags("0.0.0.0");
     let printed = stderr(&start_and_stop(&["--http", &open_http, "--peer", &open_peer]));
@@ -305,7 +309,8 @@ fn peer_flags(dir: &Path, authority: &Authority, nodes: u64) -> Vec<String> {
 
 #[test]
 fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
-    let (dir, authority) = (temporary(), Authority::new());
+    let dir = temporary();
+    let authority = Authority::new();
     let flags = peer_flags(dir.path(), &authority, 3);
     let mut nodes = Nodes::start(3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     for mode in ["cp", "ap"] {
@@ -336,10 +341,8 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
     nodes.restart(2);
     let begun = Instant::now();
     loop {
-        let (here, there) = (
-            http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json(),
-            http(nodes.http_port(2), "GET", "/v1/cluster", "").map(|answer| answer.json()).unwrap_or_default(),
-        );
+        let here = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
+        let there = http(nodes.http_port(2), "GET", "/v1/cluster", "").map(|answer| answer.json()).unwrap_or_default();
         let refused = |status: &serde_json::Value, node: usize| status["nodes"][node]["refused"].is_string();
         if refused(&here, 2) && here["rejected"]["last"].is_string() && refused(&there, 0) {
             break;

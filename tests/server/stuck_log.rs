@@ -17,7 +17,8 @@ fn is_written(nodes: &Nodes, at: usize, name: &str) -> bool {
 
 #[test]
 fn nodes_whose_output_is_full_start_elect_a_leader_and_end() {
-    let (mut nodes, full) = (unstarted(3), LogPipe::stuck());
+    let mut nodes = unstarted(3);
+    let full = LogPipe::stuck();
     (0..3).for_each(|at| nodes.restart_with_output(at, &|| full.stdio()));
     (0..3).for_each(|at| nodes.wait_ready(at));
     let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
@@ -33,7 +34,8 @@ fn nodes_whose_output_is_full_start_elect_a_leader_and_end() {
 
 #[test]
 fn dropped_lines_are_counted_and_reported_when_the_log_is_read_again() {
-    let (mut nodes, full) = (unstarted(1), LogPipe::stuck());
+    let mut nodes = unstarted(1);
+    let full = LogPipe::stuck();
     nodes.environment = vec![("RUST_LOG", "trace".to_owned()), ("QUORATE_LOG_FORMAT", "json".to_owned())];
     nodes.restart_with_output(0, &|| full.stdio());
     nodes.wait_ready(0);

@@ -148,7 +148,8 @@ fn held_lease(hold: &Holding) -> String {
 #[test]
 fn lock_and_lease_hold_revoke_a_lease_that_they_have_lost() {
     let nodes = Nodes::start(1, &[]);
-    let (port, network) = (nodes.http_port(0), Network::to(&[nodes.http_port(0)]));
+    let port = nodes.http_port(0);
+    let network = Network::to(&[nodes.http_port(0)]);
     let flags = ["--ttl", "4s", "--timeout-ms", "20000"];
     let mut lock = Holding::start_at(&network.ports, "ap", &[&["lock", "lock"][..], &flags, &SLEEP].concat());
     let mut hold = Holding::start_at(&network.ports, "ap", &[&["lease", "hold"][..], &flags].concat());

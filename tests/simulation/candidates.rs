@@ -37,12 +37,16 @@ impl Candidates {
     /// Starts the candidates. In `cp` it is checked from now on that at most one of them believes
     /// that it holds the name, and that each new holder has a greater token.
     pub fn start(cluster: &Arc<Cluster>, mode: Mode) -> Self {
-        let (simulation, holdings) = (&cluster.simulation, Holdings::default());
-        let (mut machines, mut faults) = (Vec::new(), JoinSet::new());
+        let simulation = &cluster.simulation;
+        let holdings = Holdings::default();
+        let mut machines = Vec::new();
+        let mut faults = JoinSet::new();
         for number in 0..COUNT {
-            let (machine, mut random) = (simulation.add_machine(&format!("client {number}")), simulation.fork());
+            let machine = simulation.add_machine(&format!("client {number}"));
+            let mut random = simulation.fork();
             machine.set_drift(random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX));
-            let (mut urls, holdings) = (cluster.urls(), holdings.clone());
+            let mut urls = cluster.urls();
+            let holdings = holdings.clone();
             urls.rotate_left(number % cluster.nodes.len());
             let program = machine.clone();
             machine.start(move |process| {
@@ -52,7 +56,8 @@ impl Candidates {
             machines.push(machine);
         }
         if mode == Mode::Cp {
-            let (holdings, mut last) = (holdings.clone(), None);
+            let holdings = holdings.clone();
+            let mut last = None;
             simulation.always(move || match believers(&holdings)[..] {
                 [] => Ok(()),
                 [(number, token)] => match last.replace(token) {
@@ -129,7 +134,8 @@ pub async fn disturb(cluster: impl Deref<Target = Cluster>, machine: Machine, mu
 /// Sets the links between a candidate and all servers. Only responses are delayed.
 pub fn set_links(cluster: &Cluster, machine: &Machine, state: LinkState) {
     machine.note(&format!("LINKS are {state:?}"));
-    let (own, outgoing) = (machine.ip(), LinkState { delay_ms: 0, ..state });
+    let own = machine.ip();
+    let outgoing = LinkState { delay_ms: 0, ..state };
     let servers = cluster.nodes.values().map(|node| node.machine.ip());
     cluster.simulation.set_links(servers.flat_map(|server| [((own, server), outgoing), ((server, own), state)]));
 }

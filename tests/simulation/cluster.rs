@@ -132,7 +132,8 @@ impl Cluster {
         count: usize,
         configure: impl Fn(&mut Config) + Send + Sync + 'static,
     ) -> Self {
-        let (safety, founders) = (Arc::default(), count as NodeId);
+        let safety = Arc::default();
+        let founders = count as NodeId;
         let nodes = (1..=founders).map(|id| (id, Node::new(simulation, test, id, &safety))).collect::<BTreeMap<_, _>>();
         let client = client_of(&nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(), test);
         Self { simulation: simulation.clone(), nodes, client, configure: Arc::new(configure), founders, safety }
@@ -173,7 +174,9 @@ impl Cluster {
     pub fn start_with(&self, id: NodeId, configure: impl FnOnce(&mut Config)) {
         let node = &self.nodes[&id];
         let seeds = self.nodes.range(..=self.founders).map(|(_, node)| node.peer_address().to_string());
-        let (seeds, ip, peer) = (seeds.collect::<Vec<_>>().join(","), node.machine.ip(), node.peer_address());
+        let seeds = seeds.collect::<Vec<_>>().join(",");
+        let ip = node.machine.ip();
+        let peer = node.peer_address();
         let flags = format!("node --name=node-{id} --http={ip}:7401 --peer={peer} --data=/data --seeds={seeds}");
         let flags = format!("{flags} --bootstrap-expect={} --found-after-ms=0 --memory=1GiB", self.founders);
         let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();

@@ -106,7 +106,8 @@ async fn write(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
 
 /// Keeps a lease alive, and tries again after each failure.
 async fn keep_alive(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
-    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::with_timeout(LONG_TIMEOUT));
+    let caller = &cluster.nodes[&id].caller;
+    let options = CallOptions::with_timeout(LONG_TIMEOUT);
     while !matches!(caller.call(Call::keep_alive(Mode::Cp, lease, &[], &[]), &options).await, Ok(Ok(_))) {
         sleep(POLL_PERIOD).await;
     }

@@ -207,7 +207,8 @@ async fn power_failure_after_one_write(cluster: &Arc<Cluster>) -> anyhow::Result
 /// The node that has granted a name dies, and the owner goes on at the second node. The third is
 /// cut off, and grants the name again. After the heal one owner has to learn that it has lost.
 async fn heal_without_home(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
-    let (mut first, mut second) = (Claimant::new(cluster, "first", 1)?, Claimant::new(cluster, "second", 3)?);
+    let mut first = Claimant::new(cluster, "first", 1)?;
+    let mut second = Claimant::new(cluster, "second", 3)?;
     first.claim().await?;
     ensure!(first.token.is_some(), "the name is not free");
     sleep(KEEP_ALIVE_PERIOD).await;
@@ -247,8 +248,11 @@ impl<'a> Claimant<'a> {
 
     /// Asks for the name once.
     async fn claim(&mut self) -> anyhow::Result<()> {
-        let (caller, options) = (&self.cluster.nodes[&self.node].caller, CallOptions::with_timeout(CALL_TIMEOUT));
-        let (lease, name, owner) = (Some(self.lease.clone()), "the-job".parse()?, self.lease.as_str().parse()?);
+        let caller = &self.cluster.nodes[&self.node].caller;
+        let options = CallOptions::with_timeout(CALL_TIMEOUT);
+        let lease = Some(self.lease.clone());
+        let name = "the-job".parse()?;
+        let owner = self.lease.as_str().parse()?;
         let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
         caller.call(Call::execute(Mode::Ap, &create), &options).await?;
         caller.call(Call::keep_alive(Mode::Ap, &self.lease, &[], &[]), &options).await?.ok();

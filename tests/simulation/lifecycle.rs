@@ -47,8 +47,10 @@ struct Operator {
 
 #[test]
 fn seeds_start_and_replace_machines_and_keep_one_cluster() {
-    let (began, limit) = (Instant::now(), setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs));
-    let (mut runs, mut failed) = (0, Vec::new());
+    let began = Instant::now();
+    let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
+    let mut runs = 0;
+    let mut failed = Vec::new();
     for seed in seeds().take_while(|_| began.elapsed() < limit) {
         runs += 1;
         let Ending { result: Err(why), trace, .. } = run(seed, &[]) else { continue };
@@ -153,7 +155,10 @@ impl Operator {
         let count = if happens { self.random.random_range(1..=EXPECTED) } else { 0 };
         let strays = self.draw_servers(count);
         for id in &strays {
-            self.nodes.start_with(*id, |config| (config.seeds, config.bootstrap_expect) = (Vec::new(), None));
+            self.nodes.start_with(*id, |config| {
+                config.seeds = Vec::new();
+                config.bootstrap_expect = None;
+            });
             self.nodes.wait_ready(*id).await;
             self.nodes.kill(*id);
         }

@@ -28,11 +28,14 @@ pub struct MetaWriter {
 impl MetaWriter {
     pub fn start(cluster: &Cluster, test: &Process, mode: Mode) -> Self {
         let clients: Vec<_> = cluster.urls().chunks(1).map(|url| client_of(url, test).with_mode(mode)).collect();
-        let (clients, mut task, mut random) = (Arc::new(clients), JoinSet::new(), cluster.simulation.fork());
+        let clients = Arc::new(clients);
+        let mut task = JoinSet::new();
+        let mut random = cluster.simulation.fork();
         let writers = clients.clone();
         task.spawn(async move {
             for change in 0.. {
-                let (member, meta) = (format!("m{}", change / CHANGES_PER_MEMBER), format!(r#"{{"change":{change}}}"#));
+                let member = format!("m{}", change / CHANGES_PER_MEMBER);
+                let meta = format!(r#"{{"change":{change}}}"#);
                 let _ = writers.choose(&mut random).unwrap().join(GROUP, member).meta(meta).send().await;
                 sleep(PERIOD).await;
             }

@@ -152,13 +152,16 @@ fn violation(judged: &JudgedRuns) -> Option<String> {
 pub fn report(scenario: &Scenario, run: &Run) -> String {
     let kind = |run: &Run| run.failure.as_ref().map(|why| why.split(':').next().unwrap().replace(char::is_numeric, ""));
     println!("seed {} is being shrunk, which takes minutes:\n{scenario}", scenario.seed);
-    let (mut smallest, mut smallest_run) = (scenario.clone(), None);
+    let mut smallest = scenario.clone();
+    let mut smallest_run = None;
     let mut untried = smallest.simpler();
     for _ in 0..SHRINK_RUNS_MAX {
         let Some(simpler) = untried.pop() else { break };
         let again = Run::of(&simpler);
         if kind(&again) == kind(run) {
-            (untried, smallest, smallest_run) = (simpler.simpler(), simpler, Some(again));
+            untried = simpler.simpler();
+            smallest = simpler;
+            smallest_run = Some(again);
         }
     }
     let shown = smallest_run.as_ref().unwrap_or(run);

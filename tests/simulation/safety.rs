@@ -100,7 +100,8 @@ impl RaftSafety {
     }
 
     pub fn coverage(&self) -> Coverage {
-        let (elections, members) = ((self.leaders.len() as u64).saturating_sub(1), self.last_applied.len() as u64);
+        let elections = (self.leaders.len() as u64).saturating_sub(1);
+        let members = self.last_applied.len() as u64;
         Coverage { elections, snapshots_sent: self.snapshots_sent, members }
     }
 }

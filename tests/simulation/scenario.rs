@@ -138,7 +138,8 @@ pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> Fault
     let mut plan = (16 * speed..).find_map(|seconds| FaultPlan::new(&kinds, seconds, nodes, seed).ok()).unwrap();
     let last_ms = plan.faults.iter().filter_map(|fault| fault.until_ms).max().unwrap_or(0);
     for fault in &mut plan.faults {
-        (fault.at_ms, fault.until_ms) = (fault.at_ms / speed, fault.until_ms.map(|until| until / speed));
+        fault.at_ms /= speed;
+        fault.until_ms = fault.until_ms.map(|until| until / speed);
     }
     plan.length_ms -= last_ms - last_ms / speed;
     lengthen_corruptions(&mut plan);
@@ -153,7 +154,8 @@ fn lengthen_corruptions(plan: &mut FaultPlan) {
     let begins = corruptions.map(|fault| fault.at_ms).collect::<Vec<_>>();
     let delayed = |ms: u64| ms + extra_ms * begins.iter().filter(|begin| **begin < ms).count() as u64;
     for fault in &mut plan.faults {
-        (fault.at_ms, fault.until_ms) = (delayed(fault.at_ms), fault.until_ms.map(delayed));
+        fault.at_ms = delayed(fault.at_ms);
+        fault.until_ms = fault.until_ms.map(delayed);
     }
     plan.length_ms = delayed(plan.length_ms);
 }

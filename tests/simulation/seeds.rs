@@ -40,8 +40,10 @@ struct Totals {
 /// `QUORATE_FLAW` injects a bug, to measure how many ordinary seeds find it, and shrinks nothing.
 #[test]
 fn seeds_keep_every_promise() {
-    let (began, limit) = (Instant::now(), setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs));
-    let (mut totals, mut failed) = (Totals::default(), Vec::new());
+    let began = Instant::now();
+    let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
+    let mut totals = Totals::default();
+    let mut failed = Vec::new();
     let flaws = Vec::from_iter(std::env::var("QUORATE_FLAW").ok().map(|flaw| &*flaw.leak()));
     for seed in seeds().take_while(|_| began.elapsed() < limit) {
         let scenario = Scenario { flaws: flaws.clone(), ..Scenario::draw(seed) };

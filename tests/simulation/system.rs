@@ -46,7 +46,8 @@ impl SimulatedSystem {
         let Scenario { thresholds, watch_history, drift_ppm_max, sync_ms_max, memory, disk_size, .. } = *scenario;
         let flaws = scenario.flaws.clone();
         let cluster = Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
-            (config.thresholds, config.watch_history) = (thresholds, watch_history);
+            config.thresholds = thresholds;
+            config.watch_history = watch_history;
             config.memory = memory;
             // For the probes of links.
             config.faults_enabled = true;
@@ -55,7 +56,10 @@ impl SimulatedSystem {
         let mut random = simulation.fork();
         simulation.set_latency(scenario.latency_ms_max);
         for node in cluster.nodes.values() {
-            node.machine.change_disk(|disk| (disk.sync_ms_max, disk.size) = (sync_ms_max, disk_size));
+            node.machine.change_disk(|disk| {
+                disk.sync_ms_max = sync_ms_max;
+                disk.size = disk_size;
+            });
             node.machine.set_drift(random.random_range(-drift_ppm_max..=0));
         }
         timeout(START_TIMEOUT, cluster.start_all()).await??;
@@ -213,12 +217,18 @@ impl Running for SimulatedSystem {
     async fn empty_disk(&self, node: NodeId) -> anyhow::Result<String> {
         let machine = &self.cluster.nodes[&node].machine;
         machine.kill();
-        machine.change_disk(|disk| (disk.taken, disk.is_failing) = (0, false));
+        machine.change_disk(|disk| {
+            disk.taken = 0;
+            disk.is_failing = false;
+        });
         Ok(machine.last_words())
     }
 
     async fn set_disk(&self, node: NodeId, DiskFault { hang, sync_delay_ms }: DiskFault) -> anyhow::Result<()> {
-        self.cluster.nodes[&node].machine.change_disk(|disk| (disk.hangs, disk.sync_delay_ms) = (hang, sync_delay_ms));
+        self.cluster.nodes[&node].machine.change_disk(|disk| {
+            disk.hangs = hang;
+            disk.sync_delay_ms = sync_delay_ms;
+        });
         Ok(())
     }
 

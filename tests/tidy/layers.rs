@@ -182,7 +182,8 @@ fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
         imports.insert(name(source), used.map(|(_, source)| name(source)).collect::<Vec<_>>());
     }
     let reached_from = |file: &String| {
-        let (mut reached, mut open) = (BTreeSet::new(), vec![file]);
+        let mut reached = BTreeSet::new();
+        let mut open = vec![file];
         while let Some(next) = open.pop() {
             open.extend(imports[next].iter().filter(|used| reached.insert((*used).clone())));
         }
@@ -201,7 +202,8 @@ fn imports_point_downwards() {
 
 /// Returns all packages that a package needs with any feature, by `Cargo.lock`.
 pub fn dependencies(lock: &str, package: &str) -> BTreeSet<String> {
-    let (mut found, mut open) = (BTreeSet::new(), vec![package.to_owned()]);
+    let mut found = BTreeSet::new();
+    let mut open = vec![package.to_owned()];
     while let Some(next) = open.pop() {
         let sections = lock.split("[[package]]\n").filter(|section| section.starts_with(&format!("name = \"{next}\"")));
         let names = sections.flat_map(str::lines).filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next());

@@ -171,7 +171,8 @@ fn first_chunk(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
     let len = usize::from_str_radix(str::from_utf8(&bytes[..digits])?, 16).context("the length of a chunk")?;
     ensure!(len > 0, "the node ended the watch");
     // Both the length and the data end with CR LF.
-    let (start, end) = (digits + 2, digits + 2 + len);
+    let start = digits + 2;
+    let end = digits + 2 + len;
     Ok((bytes.len() >= end + 2).then(|| (&bytes[start..end], end + 2)))
 }
 

@@ -52,7 +52,9 @@ pub async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> 
     let next = Arc::new(AtomicU64::new(numbers.start));
     let mut filling = JoinSet::new();
     for node in cluster.nodes.iter().cycle().take(FILLERS) {
-        let (kind, addr, next) = (cluster.kind, node.addr, next.clone());
+        let kind = cluster.kind;
+        let addr = node.addr;
+        let next = next.clone();
         filling.spawn(async move {
             let mut connection = Connection::open(kind, addr).await?;
             loop {
@@ -112,7 +114,8 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                     Work::Register | Work::Unregister => newest,
                     Work::Lookup => (at + count * load.clients) as u64 % load.names,
                 };
-                let (name, (addr, connection)) = (name(number), &mut own[count % nodes_each]);
+                let name = name(number);
+                let (addr, connection) = &mut own[count % nodes_each];
                 let result = connection.call(mode, work, &name).await;
                 let took = sent.elapsed();
                 if result.is_err() {

@@ -42,7 +42,8 @@ pub fn draw(groups: &[BarGroup]) -> String {
          height=\"{height}\">\n<style>{STYLE}</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n"
     );
     for (at, cell) in groups.iter().map(draw_group).enumerate() {
-        let (x, y) = ((at % 2) as f64 * GROUP.0, (at / 2) as f64 * GROUP.1);
+        let x = (at % 2) as f64 * GROUP.0;
+        let y = (at / 2) as f64 * GROUP.1;
         let _ = writeln!(svg, "<g transform=\"translate({x} {y})\">\n{cell}</g>");
     }
     svg + "</svg>\n"

@@ -84,7 +84,8 @@ impl System {
     fn configure(&self, node: usize, addrs: &BTreeMap<usize, Vec<SocketAddr>>, dir: &Path) -> anyhow::Result<Process> {
         let data = dir.join(node.to_string());
         fs::create_dir(&data)?;
-        let (http, peer) = (addrs[&node][0], addrs[&node][1]);
+        let http = addrs[&node][0];
+        let peer = addrs[&node][1];
         let cluster = |of: fn((&usize, &Vec<SocketAddr>)) -> String| addrs.iter().map(of).collect::<Vec<_>>();
         let mut args = match self.kind {
             Kind::Quorate => vec![
@@ -191,7 +192,8 @@ impl Cluster {
                 select! {
                     // A call that came too early may hang, so other calls keep trying.
                     _ = ticks.tick() => for node in nodes {
-                        let (kind, addr) = (self.kind, node.addr);
+                        let kind = self.kind;
+                        let addr = node.addr;
                         let number = if work == Work::Lookup { 0 } else { self.fresh.fetch_add(1, Ordering::Relaxed) };
                         let name = name(number);
                         calls.spawn(async move { Connection::open(kind, addr).await?.call(Mode::Cp, work, &name).await });

@@ -96,7 +96,8 @@ async fn write(cluster: &Cluster, time: Duration) -> anyhow::Result<Writes> {
 /// Measures the writer and the watchers. Fails unless every watcher ends with the right state.
 pub async fn measure(cluster: &Cluster, time: Duration) -> anyhow::Result<Vec<Value>> {
     let mode = cluster.mode;
-    let (kind, nodes) = (cluster.kind, cluster.nodes.iter().map(|node| node.addr).collect::<Vec<_>>());
+    let kind = cluster.kind;
+    let nodes = cluster.nodes.iter().map(|node| node.addr).collect::<Vec<_>>();
     let (opened, all_open) = oneshot::channel();
     let (written, all_written) = oneshot::channel();
     let watch = async move {

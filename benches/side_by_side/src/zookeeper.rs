@@ -19,7 +19,8 @@ const NO_PART: i32 = -1;
 
 /// Returns what a server says about itself.
 pub async fn status(server: SocketAddr) -> anyhow::Result<String> {
-    let (mut stream, mut text) = (TcpStream::connect(server).await?, String::new());
+    let mut stream = TcpStream::connect(server).await?;
+    let mut text = String::new();
     stream.write_all(b"srvr").await?;
     stream.read_to_string(&mut text).await?;
     Ok(text)
@@ -117,14 +118,16 @@ impl Session {
         stream.write_all(&frame).await?;
         let mut session = Self { stream: BufReader::new(stream), next_request: 0 };
         let mut reply = session.read_frame().await?;
-        let (_version, timeout) = (reply.try_get_i32()?, reply.try_get_i32()?);
+        let _version = reply.try_get_i32()?;
+        let timeout = reply.try_get_i32()?;
         ensure!(timeout > 0, "the server grants no session");
         Ok(session)
     }
 
     /// Sends several requests at once. An error: one of them was refused.
     pub async fn call_all(&mut self, requests: &[JuteRequest]) -> anyhow::Result<()> {
-        let (numbered, mut frames) = ((self.next_request..).zip(requests), Vec::new());
+        let numbered = (self.next_request..).zip(requests);
+        let mut frames = Vec::new();
         self.next_request += requests.len() as i32;
         for (number, request) in numbered.clone() {
             let mut body = [number.to_be_bytes(), request.code().to_be_bytes()].concat();
@@ -134,7 +137,9 @@ impl Session {
         self.stream.write_all(&frames).await?;
         for (number, request) in numbered {
             let mut reply = self.read_frame().await?;
-            let (reply_to, _zxid, error) = (reply.try_get_i32()?, reply.try_get_i64()?, reply.try_get_i32()?);
+            let reply_to = reply.try_get_i32()?;
+            let _zxid = reply.try_get_i64()?;
+            let error = reply.try_get_i32()?;
             ensure!(reply_to == number, "the answer to another request");
             ensure!(error == 0, "refused with error {error}");
             if let JuteRequest::Multi(_) = request {

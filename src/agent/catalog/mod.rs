@@ -43,7 +43,8 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     pub fn new() -> Self {
-        let (index, names) = (watch::Sender::new(0), broadcast::Sender::new(NAME_CHANGES_MAX));
+        let index = watch::Sender::new(0);
+        let names = broadcast::Sender::new(NAME_CHANGES_MAX);
         Self { state: RwLock::new(CatalogState::new()), index, names }
     }
 

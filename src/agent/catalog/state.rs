@@ -196,7 +196,8 @@ impl CatalogState {
 impl CatalogState {
     /// Says that the copy has everything within this scope.
     pub(super) fn confirm(&mut self, scope: &Scope) {
-        (self.is_complete, self.doubt) = (true, None);
+        self.is_complete = true;
+        self.doubt = None;
         if self.scope != *scope {
             self.scope.clone_from(scope);
             self.once_readable.extend(scope.readable.iter().cloned());
@@ -286,7 +287,8 @@ impl CatalogState {
 
     /// Removes everything but these entries.
     pub(super) fn retain<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
-        let (mut names, mut members) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut members = BTreeSet::new();
         for entry in entries {
             match &entry.holder {
                 Holder::Owner(name, _) => names.insert(name),

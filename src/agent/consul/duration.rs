@@ -15,7 +15,8 @@ fn sum(text: &str) -> Option<Duration> {
         return Some(Duration::ZERO);
     }
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut nanos) = (text, 0.0);
+    let mut rest = text;
+    let mut nanos = 0.0;
     loop {
         let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
         let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));

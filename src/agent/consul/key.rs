@@ -45,7 +45,9 @@ pub(super) struct Key {
 impl Content {
     /// Returns the command that gives a name this content, and locks it if there is a lease.
     pub fn register(&self, name: &Name, lease: Option<&LeaseId>, condition: Condition) -> Result<Action, ApiError> {
-        let (name, owner, meta) = (name.clone(), self.owner(lease)?, self.meta()?);
+        let name = name.clone();
+        let owner = self.owner(lease)?;
+        let meta = self.meta()?;
         Ok(Action::Register { name, owner, meta, lease: lease.cloned(), condition })
     }
 

@@ -80,7 +80,9 @@ impl ConsulRequest {
             let decode = |text| unquote_parameter(text).map(String::from).map_err(bad_url);
             parameters.push((decode(name)?, decode(value)?));
         }
-        let (method, token, body) = (head.method.clone(), AccessToken::default(), read_body(body, &path).await?);
+        let method = head.method.clone();
+        let token = AccessToken::default();
+        let body = read_body(body, &path).await?;
         let prefers_text = head.headers.get(ACCEPT).is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
         let mut request = Self { method, path, token, body, prefers_text, parameters, admission };
         request.token = request.find_token(&head)?;
@@ -100,7 +102,8 @@ impl ConsulRequest {
     /// Finds the token in the three places that Consul knows, in its order.
     fn find_token(&self, head: &Parts) -> Result<AccessToken, ApiError> {
         let header = |name: &str| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
-        let (own, authorization) = (header("X-Consul-Token"), header(AUTHORIZATION.as_str()));
+        let own = header("X-Consul-Token");
+        let authorization = header(AUTHORIZATION.as_str());
         let bearer = authorization.as_deref().and_then(|value| value.split_once(' '));
         let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
         match [self.get("token"), own.as_deref(), bearer].into_iter().flatten().find(|token| !token.is_empty()) {

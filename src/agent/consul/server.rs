@@ -60,7 +60,8 @@ async fn answer(
     admission: Arc<Admission>,
     request: Request<Incoming>,
 ) -> Result<HttpResponse, Infallible> {
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let mut response = route(&api, &admission, request).await.unwrap_or_else(|error| {
         // Many programs show only the status. The parameters are left out, as one may be a token.
         if uri.path().starts_with("/v1/agent/") && uri.path().ends_with("/register") {

@@ -54,7 +54,8 @@ impl SessionId {
 
     pub fn settings(&self) -> SessionSettings {
         let bits = |from: u32, count: u32| (self.0 >> from) as u64 & ((1 << count) - 1);
-        let (ttl, lock_delay) = (Duration::from_millis(bits(16, 31)), Duration::from_millis(bits(0, 16)));
+        let ttl = Duration::from_millis(bits(16, 31));
+        let lock_delay = Duration::from_millis(bits(0, 16));
         SessionSettings { ttl, lock_delay, deletes: bits(47, 1) == 1 }
     }
 }
@@ -73,7 +74,8 @@ mod tests {
     #[test]
     fn an_id_keeps_its_settings_as_text_and_as_a_lease() {
         for (ttl, lock_delay, deletes) in [(1_000, 0, true), (43_000_000, 60_000, false)] {
-            let (ttl, lock_delay) = (Duration::from_millis(ttl), Duration::from_millis(lock_delay));
+            let ttl = Duration::from_millis(ttl);
+            let lock_delay = Duration::from_millis(lock_delay);
             let settings = SessionSettings { ttl, lock_delay, deletes };
             let id = SessionId::random(settings);
             assert_eq!(SessionId::parse(&id.to_string()).map(|id| id.settings()), Some(settings));

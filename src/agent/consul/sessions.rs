@@ -45,7 +45,8 @@ pub(super) async fn create(api: &ConsulApi, request: &ConsulRequest) -> Result<H
 pub(super) async fn renew(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let not_found = || ApiError::new(404, format!("Session id '{}' not found", id.escape_debug()));
-    let (session, registry) = (SessionId::parse(id).ok_or_else(not_found)?, api.registry(&request.token));
+    let session = SessionId::parse(id).ok_or_else(not_found)?;
+    let registry = api.registry(&request.token);
     // Readers may have seen its locks as lost already.
     if has_lapsed(&registry, &session).await? {
         return Err(not_found());

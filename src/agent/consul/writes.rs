@@ -45,7 +45,8 @@ enum Step {
 
 pub(super) async fn put(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
     request.allow(&["cas", "acquire", "release", "flags"])?;
-    let (name, registry) = (parse_name(key)?, api.registry(&request.token));
+    let name = parse_name(key)?;
+    let registry = api.registry(&request.token);
     let content = Content { value: request.body.to_vec(), flags: request.number("flags")?.unwrap_or(0) };
     content.meta()?;
     let write = match (request.number("cas")?, request.get("acquire"), request.get("release")) {
@@ -71,7 +72,8 @@ pub(super) async fn put(api: &ConsulApi, request: &ConsulRequest, key: &str) -> 
 
 pub(super) async fn delete(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
     request.allow(&["cas", "recurse"])?;
-    let (cas, registry) = (request.number("cas")?, api.registry(&request.token));
+    let cas = request.number("cas")?;
+    let registry = api.registry(&request.token);
     let write = KeyWrite::Delete { cas };
     if !request.has("recurse") {
         let name = parse_name(key)?;

@@ -309,7 +309,8 @@ const EXPONENT_NUMBER_LEN_MAX: usize = 30;
 pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
     let refuse = |why| Err(IdentError::Malformed { what, why });
     let mut compact = String::with_capacity(json.len());
-    let (mut rest, mut depth) = (json.trim_ascii_start(), 0_usize);
+    let mut rest = json.trim_ascii_start();
+    let mut depth = 0_usize;
     while let Some(first) = rest.chars().next() {
         let (token, after) = rest.split_at(token_len(first, rest));
         match first {

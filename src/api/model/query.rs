@@ -90,7 +90,9 @@ pub fn cut_page<K: ToString, T>(
     limit: usize,
     meta_len: impl Fn(&T) -> usize,
 ) -> (Vec<T>, Option<String>) {
-    let (mut items, mut bytes, mut last) = (Vec::new(), 0, None);
+    let mut items = Vec::new();
+    let mut bytes = 0;
+    let mut last = None;
     for (read, (key, item)) in list.enumerate() {
         let is_full = items.len() == limit || bytes >= PAGE_BYTES_MAX;
         if read == PAGE_KEYS_MAX || (item.is_some() && is_full) {

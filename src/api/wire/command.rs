@@ -309,7 +309,8 @@ impl<'a> CommandBody<'a> {
                 lease: lease.as_ref().map(|id| id.as_str().into()),
             }),
             Action::Leave { group, member, token } => {
-                let (group, member) = (group.as_str().into(), member.as_str().into());
+                let group = group.as_str().into();
+                let member = member.as_str().into();
                 Self::Leave(LeaveCommand { group, member, token: token.as_ref().map(text) })
             }
             Action::CreateLease { .. } | Action::RevokeLease { .. } => return None,

@@ -84,7 +84,8 @@ pub fn edn_of_many(registers: &BTreeMap<String, Vec<RegisterCall>>) -> String {
 pub fn log(calls: &[RegisterCall]) -> String {
     let mut text = String::new();
     for LogLine { call, kind } in log_lines(calls) {
-        let (f, operands) = (f(call), |read| value(call, read));
+        let f = f(call);
+        let operands = |read| value(call, read);
         let value_text = match (kind, &call.op) {
             ("invoke", _) => operands(false),
             ("info", _) => ":timed-out".to_owned(),
@@ -174,7 +175,8 @@ struct GrantNumbers<'a> {
 
 impl<'a> GrantNumbers<'a> {
     fn of(calls: &NameHistory<'a>) -> Self {
-        let (mut granted, mut shown) = (BTreeSet::new(), BTreeMap::<&str, BTreeMap<String, &TokenValue>>::new());
+        let mut granted = BTreeSet::new();
+        let mut shown = BTreeMap::<&str, BTreeMap<String, &TokenValue>>::new();
         let mut numbers = Self {
             numbers: BTreeMap::new(),
             ambiguous: BTreeSet::new(),

@@ -71,7 +71,8 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
         beginnings.reverse();
         let first = beginnings.pop().expect("a specification has an initial state");
         let count = history.calls.len();
-        let (mut after, mut before) = (vec![NONE; count + 1], vec![NONE; count + 1]);
+        let mut after = vec![NONE; count + 1];
+        let mut before = vec![NONE; count + 1];
         let mut last = count as u32;
         for call in (0..count as u32).filter(|&call| history.call(call).complete != u64::MAX) {
             after[last as usize] = call;
@@ -168,9 +169,11 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
     fn take_next(&mut self, cursor: Cursor, counter: &mut StepCounter) -> bool {
         let end = self.history.calls.len() as u32;
         let limit = self.limit();
-        let (mut open, mut choice) = (0, 0);
+        let mut open = 0;
+        let mut choice = 0;
         if let Cursor::Open(at, outcome) = cursor {
-            (open, choice) = (at, outcome);
+            open = at;
+            choice = outcome;
         }
         if let Cursor::Returned(mut call, mut choice) = cursor {
             while call != end && self.history.call(call).invoke <= limit {
@@ -219,7 +222,8 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
     fn take_returned(&mut self, call: u32, state: u32, choice: Option<u32>) {
         self.path.push(Decision { call, choice, from: self.at });
         self.taken[call as usize] = true;
-        let (before, after) = (self.before[call as usize], self.after[call as usize]);
+        let before = self.before[call as usize];
+        let after = self.after[call as usize];
         self.after[before as usize] = after;
         self.before[after as usize] = before;
         self.at.state = state;
@@ -233,7 +237,8 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
             self.taken[call as usize] = false;
             let open = self.history.call(call).complete == u64::MAX;
             if !open {
-                let (before, after) = (self.before[call as usize], self.after[call as usize]);
+                let before = self.before[call as usize];
+                let after = self.after[call as usize];
                 self.after[before as usize] = call;
                 self.before[after as usize] = call;
             }

@@ -104,7 +104,8 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
 
     /// Runs to the end, or until the budget is used up. Callable once.
     pub fn run(&mut self, counter: &mut StepCounter) -> SearchOutcome {
-        let (mut invoked, mut opened) = (0, 0);
+        let mut invoked = 0;
+        let mut opened = 0;
         for &call in &self.history.returns {
             let returned = self.history.call(call).complete;
             while let Some(pending) = self.history.calls.get(invoked)
@@ -292,7 +293,8 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         if let Some(&fitting) = self.fitting.get(&state) {
             return fitting;
         }
-        let (mut fitting, mut rest) = (0, self.pending_reads);
+        let mut fitting = 0;
+        let mut rest = self.pending_reads;
         while rest != 0 {
             let slot = rest.trailing_zeros() as usize;
             rest &= rest - 1;

@@ -103,7 +103,8 @@ impl<S: Spec> Search<'_, '_, S> {
         while piece > 0 && self.steps_left > 0 {
             let mut at = 0;
             while at < kept.len() {
-                let (start, stop) = (at, (at + piece).min(kept.len()));
+                let start = at;
+                let stop = (at + piece).min(kept.len());
                 let fewer: Vec<u32> = (0..kept.len())
                     .filter(|position| !(start..stop).contains(position) || kept[*position] == self.culprit)
                     .map(|position| kept[position])

@@ -108,7 +108,8 @@ impl<K: Eq + std::hash::Hash + Copy> SmallestSets<K> {
             }
             at = self.links[at as usize].next;
         }
-        let (mut at, mut previous) = (*first, END);
+        let mut at = *first;
+        let mut previous = END;
         while at != END {
             let next = self.links[at as usize].next;
             if sets.is_subset(set, self.links[at as usize].set) {

@@ -80,7 +80,8 @@ pub struct GroupSpec {
 
 impl GroupSpec {
     pub fn of(calls: &[&Call<GroupOp, GroupRet>]) -> Self {
-        let (mut tokens, mut lists) = (KnownTokens::default(), BTreeSet::new());
+        let mut tokens = KnownTokens::default();
+        let mut lists = BTreeSet::new();
         for call in calls {
             match (&call.op, &call.result) {
                 (GroupOp::Join { member }, Some(GroupRet::Joined { token })) => tokens.record(member, token.as_ref()),

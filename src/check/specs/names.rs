@@ -82,7 +82,8 @@ pub struct NameSpec {
 
 impl NameSpec {
     pub fn of(calls: &[&Call<NameOp, NameRet>]) -> Self {
-        let (mut tokens, mut seen) = (KnownTokens::default(), HashSet::default());
+        let mut tokens = KnownTokens::default();
+        let mut seen = HashSet::default();
         for call in calls {
             match (&call.op, &call.result) {
                 (_, Some(NameRet::Taken { owner, .. } | NameRet::Found { owner, .. }))

@@ -81,7 +81,9 @@ pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T:
     let mut ids: Vec<u64> = (0..shape.processes as u64).collect();
     let mut calls = Vec::new();
     let mut past: Vec<T> = Vec::new();
-    let (mut time, mut asked, mut taken) = (0, 0, 0);
+    let mut time = 0;
+    let mut asked = 0;
+    let mut taken = 0;
     while asked < shape.calls || doing.iter().any(|doing| !matches!(doing, ProcessState::Idle)) {
         let process = rng.below(shape.processes);
         time += 1;
@@ -190,7 +192,8 @@ impl Toy for ToyRegister {
     fn draw(&self, rng: &mut SeededRng) -> RegisterOp {
         let limit = if self.values == 0 { 1 << 40 } else { self.values };
         let mut value = || Value::Int(rng.below(limit) as i64);
-        let (a, b) = (value(), value());
+        let a = value();
+        let b = value();
         match rng.below(if self.cas { 3 } else { 2 }) {
             0 => RegisterOp::Read,
             1 => RegisterOp::Write(a),

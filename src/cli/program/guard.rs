@@ -88,10 +88,12 @@ pub fn run() -> io::Result<()> {
     // SAFETY: the parent has passed this descriptor for the guard alone.
     let socket = unsafe { UnixStream::from_raw_fd(descriptor) };
     fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
-    let (mut orders, mut line) = (BufReader::new(&socket), String::new());
+    let mut orders = BufReader::new(&socket);
+    let mut line = String::new();
     orders.read_line(&mut line)?;
     let setup = serde_json::from_str::<Setup>(&line)?;
-    let (parent, group) = (parent_id(), descendants::group_of(0));
+    let parent = parent_id();
+    let group = descendants::group_of(0);
     descendants::adopt_orphans()?;
     let (command, start) = fork_command(&setup, parent)?;
     let terminal = terminal::leave_group()?.filter(|_| setup.gets_terminal);
@@ -231,7 +233,8 @@ impl Guard<'_> {
             }
             Order::Extend(_) if self.is_ending => {}
             Order::Extend(Deadline { terminate_at, kill_at }) => {
-                (self.terminate_at, self.kill_at) = (Some(terminate_at), Some(kill_at));
+                self.terminate_at = Some(terminate_at);
+                self.kill_at = Some(kill_at);
             }
             Order::Signal { number, reached_group } => self.pass_on(number, reached_group),
             Order::Stop => {
@@ -328,11 +331,13 @@ mod alarm {
 
     impl Alarm {
         pub fn new(socket: &UnixStream) -> io::Result<Self> {
-            let (socket, mut timer) = (socket.as_raw_fd(), null_mut());
+            let socket = socket.as_raw_fd();
+            let mut timer = null_mut();
             // SAFETY: zeros are valid for the structure, and the calls only write the timer's id.
             let has_failed = unsafe {
                 let mut event = std::mem::zeroed::<libc::sigevent>();
-                (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGCONT);
+                event.sigev_notify = libc::SIGEV_SIGNAL;
+                event.sigev_signo = libc::SIGCONT;
                 libc::timer_create(libc::CLOCK_BOOTTIME, &mut event, &mut timer) == -1
                     || libc::fcntl(socket, libc::F_SETOWN, libc::getpid()) == -1
                     || libc::fcntl(socket, libc::F_SETFL, libc::O_NONBLOCK | libc::O_ASYNC) == -1

@@ -43,7 +43,8 @@ impl Probe {
     }
 
     fn ask(&self, number: c_int) -> io::Result<bool> {
-        let (mut socket, mut answer) = (&self.socket, [0]);
+        let mut socket = &self.socket;
+        let mut answer = [0];
         socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
         socket.write_all(&[number as u8])?;
         let mut was_stopped = false;

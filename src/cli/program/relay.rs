@@ -64,7 +64,9 @@ impl SignalRelay {
         let (sender, received) = mpsc::channel(QUEUED_MAX);
         let inherited = InheritedSignals::block_all();
         let relay = Self { received, inherited, probe: Arc::default(), children: Children::default() };
-        let (inherited, probe, children) = (relay.inherited.clone(), relay.probe.clone(), relay.children.clone());
+        let inherited = relay.inherited.clone();
+        let probe = relay.probe.clone();
+        let children = relay.children.clone();
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
             loop {
                 children.reap();

@@ -36,7 +36,8 @@ impl JobTerminal {
 /// in the session where a shell can continue the job, and leaves it where nobody would.
 pub fn leave_group() -> io::Result<Option<JobTerminal>> {
     // SAFETY: the call touches no memory.
-    let (group, session) = (group_of(0), unsafe { libc::getsid(0) });
+    let group = group_of(0);
+    let session = unsafe { libc::getsid(0) };
     let (Ok(file), Some(job), true) = (File::open("/dev/tty"), Pid::from_raw(group), group != session) else {
         setsid()?;
         return Ok(None);

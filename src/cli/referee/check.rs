@@ -107,7 +107,8 @@ fn judge_again(dir: &Path, out: &Path, explain: bool) -> Exit {
     };
     for found in judged.findings.iter().filter(|_| explain) {
         for promise in &found.promises {
-            let (verdict, not) = (promise.verdict.as_str(), if promise.promised { "" } else { " (not promised)" });
+            let verdict = promise.verdict.as_str();
+            let not = if promise.promised { "" } else { " (not promised)" };
             eprintln!("{}: {}: {verdict}{not}: {}", found.system, promise.id, promise.detail);
             promise.evidence().iter().filter(|_| promise.promised).for_each(|line| eprintln!("  {line}"));
         }

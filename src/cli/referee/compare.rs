@@ -324,7 +324,8 @@ fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, S
 }
 
 fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32) -> String {
-    let (systems, seed) = (shell_word(&args.systems.join(",")), plan.seed);
+    let systems = shell_word(&args.systems.join(","));
+    let seed = plan.seed;
     let faults = match &args.schedule {
         Some(path) => format!("--schedule {}", path.display()),
         None => format!(

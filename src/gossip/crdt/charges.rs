@@ -91,7 +91,10 @@ impl MapCharges {
     }
 
     pub fn set_lease(&mut self, lease: &LeaseId, state: LeaseState, credential: Option<CredentialName>) {
-        self.change_lease(lease, |charge| (charge.state, charge.credential) = (state, credential));
+        self.change_lease(lease, |charge| {
+            charge.state = state;
+            charge.credential = credential;
+        });
     }
 
     fn change_lease(&mut self, lease: &LeaseId, change: impl FnOnce(&mut LeaseCharge)) {

@@ -297,7 +297,8 @@ impl GrantTable {
         change(slot, &mut self.charges);
         slot.recount(&self.visibility);
         let after = slot.counted().map(fingerprint);
-        let (is_contested, is_empty) = (slot.is_contested(), slot.held.is_empty());
+        let is_contested = slot.is_contested();
+        let is_empty = slot.held.is_empty();
         let unbeaten = slot.unbeaten();
         if unbeaten != were_unbeaten {
             // A grant that is in both lists is toggled twice.

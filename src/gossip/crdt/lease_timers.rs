@@ -181,7 +181,8 @@ impl TimerTable {
     /// Moves the threshold of a process towards a ttl, which hides or shows a batch of timers.
     /// Returns the leases of these timers, and whether this was the last batch.
     pub fn set_hidden_ttl(&mut self, run: Run, ttl_ms: u64) -> (Vec<LeaseId>, bool) {
-        let (former, wanted) = (self.threshold(run), (ttl_ms, u64::MAX));
+        let former = self.threshold(run);
+        let wanted = (ttl_ms, u64::MAX);
         if former == wanted {
             return (Vec::new(), true);
         }

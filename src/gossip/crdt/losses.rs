@@ -128,7 +128,8 @@ impl LossRecords {
             // The two may name different leases.
             self.stop_reporting(&known);
             if known.stamp < record.stamp {
-                (record.stamp, record.defeat) = (known.stamp, known.defeat);
+                record.stamp = known.stamp;
+                record.defeat = known.defeat;
             }
         }
         if is_new_ack {

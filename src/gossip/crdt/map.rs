@@ -67,7 +67,8 @@ impl ReplicatedMap {
 
     /// Panics if a rule that is listed above the type is broken. Checks only a small map.
     pub(crate) fn assert_invariants(&self) {
-        let (leases, visibility) = (self.timers.leases(), &self.grants.visibility);
+        let leases = self.timers.leases();
+        let visibility = &self.grants.visibility;
         if self.grants.len() + leases.len() + self.awaited().take(CHECKED_LEN_MAX).count() >= CHECKED_LEN_MAX {
             return;
         }

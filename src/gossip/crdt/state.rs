@@ -128,7 +128,8 @@ impl ReplicatedMap {
             page.early_acks = self.records.early_acks.values().copied().collect();
             page.closed = self.closed.0.clone().into_iter().collect();
         }
-        let (mut known, mut bytes) = (BTreeMap::<Run, Vec<u64>>::new(), 0);
+        let mut known = BTreeMap::<Run, Vec<u64>>::new();
+        let mut bytes = 0;
         let mut add_known = |id: OpId| known.entry(id.run).or_default().push(id.number);
         for (key, item) in self.items_after(after.as_ref()) {
             bytes += KEY_BYTES;
@@ -151,7 +152,8 @@ impl ReplicatedMap {
                 // A grant that this node has not applied is of a state that it is merging now.
                 StateItem::Grants(held) => {
                     held.iter().filter(|held| self.version.covers(held.grant.id)).for_each(|held| {
-                        let (id, change) = (held.grant.id, held.change.as_deref());
+                        let id = held.grant.id;
+                        let change = held.change.as_deref();
                         if !receiver.covers(id) {
                             bytes += held.weight();
                             page.fresh.push((Arc::clone(&held.grant), change.cloned()));
@@ -170,7 +172,8 @@ impl ReplicatedMap {
                 break;
             }
         }
-        (page.after, page.known) = (after, known.into_iter().collect());
+        page.after = after;
+        page.known = known.into_iter().collect();
         page
     }
 
@@ -207,7 +210,9 @@ impl ReplicatedMap {
         // New grants stay with the removals of their keys, or the two would look like a conflict.
         let fresh = page.fresh.extract_if(.., |(grant, _)| key(grant) > last).collect();
         let timers = page.timers.extract_if(.., |timer| StateKey::Lease(timer.lease.clone()) > last).collect();
-        let (version, known, upto) = (page.version.clone(), page.known.clone(), page.upto.replace(last.clone()));
+        let version = page.version.clone();
+        let known = page.known.clone();
+        let upto = page.upto.replace(last.clone());
         Some(MapDelta { version, after: Some(last), upto, fresh, timers, known, ..MapDelta::default() })
     }
 

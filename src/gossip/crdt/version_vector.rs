@@ -163,7 +163,8 @@ impl VersionVector {
 
     /// Returns the runs whose number differs from the other vector's, including those at 0.
     fn differences_from(&self, other: &VersionVector) -> Self {
-        let (mut differences, mut theirs) = (Self::default(), other.iter().peekable());
+        let mut differences = Self::default();
+        let mut theirs = other.iter().peekable();
         for (run, number) in self.iter() {
             while let Some((lacking, _)) = theirs.next_if(|(next, _)| *next < run) {
                 differences.raise(lacking, 0);

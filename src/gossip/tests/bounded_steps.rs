@@ -7,7 +7,8 @@ use super::garbage::stored_names;
 use super::world::{SimConfig, World, granted, unregister};
 
 fn create(world: &mut World, lease: &str, ttl_ms: u64, credential: &str) -> LeaseId {
-    let (lease, credential) = (lease.parse::<LeaseId>().unwrap(), credential.parse().ok());
+    let lease = lease.parse::<LeaseId>().unwrap();
+    let credential = credential.parse().ok();
     let created = world.execute(1, Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential });
     assert!(matches!(created, Outcome::LeaseCreated { .. }));
     lease

@@ -48,7 +48,9 @@ fn grant() -> Arc<Grant> {
 }
 
 fn timer(number: u64) -> Arc<LeaseTimer> {
-    let (Stamp { hlc, id }, lease, credential) = (stamp(number), text("w1"), Some(text("team")));
+    let Stamp { hlc, id } = stamp(number);
+    let lease = text("w1");
+    let credential = Some(text("team"));
     Arc::new(LeaseTimer { id, hlc, lease, ttl_ms: 5_000, credential, origin: stamp(2) })
 }
 
@@ -57,7 +59,8 @@ fn change(number: u64) -> MetaChange {
 }
 
 fn defeat() -> Defeat {
-    let (loser, winner) = ((text("b"), id(6).token(1_006)), (text("a"), id(4).token(1_004)));
+    let loser = (text("b"), id(6).token(1_006));
+    let winner = (text("a"), id(4).token(1_004));
     Defeat { name: text("billing"), loser, lease: Some(text("w2")), winner, at: UnixMillis(9) }
 }
 

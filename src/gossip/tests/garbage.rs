@@ -57,7 +57,8 @@ fn a3_entries_stay_if_any_node_has_answered_the_absent_member_or_was_restarted()
 fn a3_only_a_node_with_entries_to_remove_asks_its_peers() {
     let mut world = World::new(1, 4, SimConfig::default());
     world.askers.clear();
-    let (lease, _without_entries) = (world.lease(1, 1_000), world.lease(3, 1_000));
+    let lease = world.lease(1, 1_000);
+    let _without_entries = world.lease(3, 1_000);
     world.run(20);
     granted(world.register_with(2, "x", "o", &lease));
     world.run(4_000);

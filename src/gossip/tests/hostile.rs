@@ -68,7 +68,8 @@ impl Liar<'_> {
     }
 
     fn holder(&mut self) -> Holder {
-        let (key, who) = (self.rng.random_range(0..4), self.rng.random_range(0..3));
+        let key = self.rng.random_range(0..4);
+        let who = self.rng.random_range(0..3);
         match key {
             0 => Holder::Member("g".parse().unwrap(), format!("m{who}").parse().unwrap()),
             _ => Holder::Owner(format!("n{key}").parse().unwrap(), format!("o{who}").parse().unwrap()),
@@ -88,7 +89,9 @@ impl Liar<'_> {
         let Stamp { hlc, id } = self.stamp();
         let lineage = self.rng.random_bool(0.3).then(|| Lineage { root: self.any(), takeovers: self.any() as u32 });
         let lease = self.rng.random_bool(0.5).then(|| self.lease());
-        let (holder, since, takes) = (self.holder(), UnixMillis(self.any()), self.many(Self::id));
+        let holder = self.holder();
+        let since = UnixMillis(self.any());
+        let takes = self.many(Self::id);
         Arc::new(Grant { id, hlc, lineage, holder, lease, meta: Meta::empty(), since, takes })
     }
 
@@ -104,7 +107,8 @@ impl Liar<'_> {
 
     fn defeat(&mut self) -> Defeat {
         let lease = self.rng.random_bool(0.8).then(|| self.lease());
-        let (loser, winner) = (("o0".parse().unwrap(), self.token()), ("o1".parse().unwrap(), self.token()));
+        let loser = ("o0".parse().unwrap(), self.token());
+        let winner = ("o1".parse().unwrap(), self.token());
         Defeat { name: "n1".parse().unwrap(), loser, lease, winner, at: UnixMillis(self.any()) }
     }
 
@@ -205,7 +209,9 @@ impl Liar<'_> {
                 Message::Pull { id, version: self.version(), part }
             }
             8 => {
-                let (version, operations, more) = (self.version(), self.many(Self::operation), self.rng.random());
+                let version = self.version();
+                let operations = self.many(Self::operation);
+                let more = self.rng.random();
                 Message::Operations(OperationsPage {
                     id,
                     version,
@@ -234,7 +240,8 @@ impl Liar<'_> {
 
 fn lie(world: &mut World, rng: &mut StdRng, to: NodeId) {
     let core = &world.nodes[&to];
-    let (version, me) = (core.version().clone(), core.run());
+    let version = core.version().clone();
+    let me = core.run();
     let pull = world.pulls.get(&(to, LIAR)).copied().unwrap_or(1);
     let bytes = Liar { rng, version, me, now_ms: world.now(to).ms, pull }.envelope().encode();
     let envelope = Envelope::decode(&bytes).expect("it is well formed");

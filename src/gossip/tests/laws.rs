@@ -62,7 +62,8 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 let owner = "o".parse().unwrap();
                 let loser = ("l".parse().unwrap(), grant.token());
                 let winner = (owner, id.token(at as u64));
-                let (name, at) = ("n".parse().unwrap(), UnixMillis(at as u64));
+                let name = "n".parse().unwrap();
+                let at = UnixMillis(at as u64);
                 let defeat = Defeat { name, loser, lease: grant.lease.clone(), winner, at };
                 Operation::Remove { stamp, grants: vec![grant.id], reason: RemoveReason::Conflict(Box::new(defeat)) }
             }
@@ -211,7 +212,9 @@ proptest! {
     ) {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (a, b, c) = (partial_map(&operations, rng), partial_map(&operations, rng), partial_map(&operations, rng));
+        let a = partial_map(&operations, rng);
+        let b = partial_map(&operations, rng);
+        let c = partial_map(&operations, rng);
         prop_assert_eq!(a.snapshot(), applied_in_order(&operations, &a.version), "the order does not matter");
         let ab = merged(&a, &b);
         prop_assert_eq!(ab.snapshot(), applied_in_order(&operations, &ab.version), "nor does the way");
@@ -231,7 +234,8 @@ proptest! {
     ) {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (mut a, b) = (partial_map(&operations, rng), partial_map(&operations, rng));
+        let mut a = partial_map(&operations, rng);
+        let b = partial_map(&operations, rng);
         let state = b.page_for(&a.version, None, usize::MAX);
         // More operations have arrived in the meantime.
         for operation in &operations {
@@ -251,9 +255,13 @@ proptest! {
     ) {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (mut receiver, mut giver) = (partial_map(&operations, rng), partial_map(&operations, rng));
-        let (first, asked) = (giver.version.clone(), receiver.version.clone());
-        let (mut pages, mut since, mut after) = (Vec::new(), Vec::new(), None);
+        let mut receiver = partial_map(&operations, rng);
+        let mut giver = partial_map(&operations, rng);
+        let first = giver.version.clone();
+        let asked = receiver.version.clone();
+        let mut pages = Vec::new();
+        let mut since = Vec::new();
+        let mut after = None;
         loop {
             let page = giver.page_for(&asked, after, page_bytes);
             after = page.upto.clone();

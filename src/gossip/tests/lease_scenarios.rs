@@ -23,7 +23,8 @@ pub fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
 
 /// Advances time, and reports when a node first shows a different owner.
 pub fn differs_within(world: &mut World, ms: u64, nodes: &[NodeId], name: &str, owner: Option<&str>) -> Option<u64> {
-    let (from_ms, until_ms) = (world.now_ms, world.now_ms + ms);
+    let from_ms = world.now_ms;
+    let until_ms = world.now_ms + ms;
     while world.now_ms < until_ms {
         world.run(10);
         let shows = |node: &NodeId| world.owner(*node, name).map(|entry| entry.holder_text().to_owned());
@@ -310,7 +311,8 @@ fn a5_a_lease_that_was_revoked_on_its_side_wins_nothing_at_the_heal() {
 #[test]
 fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
     let mut world = calm(3, None);
-    let (first, second) = (world.lease(1, 20_000), world.lease(2, 20_000));
+    let first = world.lease(1, 20_000);
+    let second = world.lease(2, 20_000);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
     granted(world.register_with(1, "x", "first", &first));
@@ -385,7 +387,8 @@ fn a13_a_restart_in_time_keeps_its_leases() {
 #[test]
 fn a_removed_member_does_not_block_garbage_collection() {
     let mut world = calm(3, None);
-    let (mine, other) = (world.lease(1, 2_000), world.lease(3, 2_000));
+    let mine = world.lease(1, 2_000);
+    let other = world.lease(3, 2_000);
     world.run(50);
     granted(world.register_with(1, "x", "o", &mine));
     granted(world.register_with(1, "y", "o", &other));

@@ -79,7 +79,8 @@ impl Storm {
             _ if at % 3 == 0 => self.write(at),
             0..=2 => self.clients[at].is_renewing = false,
             3 => {
-                (self.clients[at].is_renewing, self.clients[at].is_revoked) = (false, true);
+                self.clients[at].is_renewing = false;
+                self.clients[at].is_revoked = true;
                 self.world.execute(node, Action::RevokeLease { lease: self.clients[at].lease.clone(), by: None });
             }
             4 => {
@@ -93,8 +94,8 @@ impl Storm {
 
     fn add_client(&mut self, node: NodeId) {
         let ttl_ms = self.rng.random_range(1_000..=TTL_MS_MAX);
-        let (lease, kept_ms) = (self.world.lease(node, ttl_ms), self.world.now_ms);
-        let (entries, live_at, known_at) = Default::default();
+        let lease = self.world.lease(node, ttl_ms);
+        let kept_ms = self.world.now_ms;
         self.clients.push(Client {
             lease,
             ttl_ms,
@@ -102,17 +103,19 @@ impl Storm {
             kept_ms,
             is_renewing: true,
             is_revoked: false,
-            entries,
-            live_at,
-            known_at,
+            entries: Default::default(),
+            live_at: Default::default(),
+            known_at: Default::default(),
         });
         self.write(self.clients.len() - 1);
     }
 
     /// Registers a name or joins a group, which changes the meta of an entry that the client has.
     fn write(&mut self, at: usize) {
-        let (client, rng) = (&mut self.clients[at], &mut self.rng);
-        let (who, lease) = (format!("c{at}"), Some(client.lease.clone()));
+        let client = &mut self.clients[at];
+        let rng = &mut self.rng;
+        let who = format!("c{at}");
+        let lease = Some(client.lease.clone());
         let meta = format!("{{\"at\":{}}}", rng.random_range(0..3)).parse().unwrap();
         let name = format!("n{}", rng.random_range(0..6)).parse().unwrap();
         let action = match rng.random_bool(0.8) {
@@ -230,7 +233,8 @@ impl Storm {
     /// Checks that no lease is left. While a node is dead, ended leases may stay in the map.
     fn check_nothing_is_left(&mut self) {
         for (node, core) in &self.world.nodes {
-            let (status, grants) = (self.world.status(*node), &core.map().grants);
+            let status = self.world.status(*node);
+            let grants = &core.map().grants;
             let stored = grants.names().len() + grants.groups().len() + core.map().timers.leases().len();
             if status.names + status.members + status.leases > 0
                 || (stored > 0 && self.world.nodes.len() as u64 == self.size)
@@ -247,7 +251,8 @@ impl Storm {
     fn inject_faults(&mut self, kills: bool) -> Option<NodeId> {
         let mut bridge = None;
         for _ in 0..self.rng.random_range(3..6) {
-            let (world, rng) = (&mut self.world, &mut self.rng);
+            let world = &mut self.world;
+            let rng = &mut self.rng;
             if rng.random_bool(0.7) {
                 bridge = cut_at_random(world, self.size, rng);
             }

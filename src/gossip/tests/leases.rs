@@ -236,7 +236,8 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
         assert_eq!(keep(&lease, None), Ok(()));
         let revoke = Action::RevokeLease { lease: lease.clone(), by: name("b") };
         assert_eq!(world.execute(node, revoke), Outcome::Refused(Refusal::LeaseForeign));
-        let (group, member) = ("g".parse().unwrap(), "m".parse().unwrap());
+        let group = "g".parse().unwrap();
+        let member = "m".parse().unwrap();
         let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
         let mut join =
             |by: Option<CredentialName>| world.with(node, |core, now, _| core.execute(by.as_ref(), &join, now)).outcome;
@@ -261,7 +262,8 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
     const ENTRIES: usize = 25_000;
     world.with(1, |core, now, _| {
         for at in 0..ENTRIES {
-            let (group, member) = ("g".parse().unwrap(), format!("m{at}").parse().unwrap());
+            let group = "g".parse().unwrap();
+            let member = format!("m{at}").parse().unwrap();
             let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
             core.execute(None, &join, now);
         }
@@ -294,14 +296,16 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
     world.run(50);
     for at in 0..5 {
         granted(world.register_with(1 + at % 2, &format!("n{}", 4 - at), "o", &lease));
-        let (group, member) = (format!("g{}", at % 2).parse().unwrap(), format!("m{at}").parse().unwrap());
+        let group = format!("g{}", at % 2).parse().unwrap();
+        let member = format!("m{at}").parse().unwrap();
         let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
         granted(world.execute(2, join));
     }
     world.run(50);
     let page = |limit, after| Query::Lease { lease: lease.clone(), page: Page { limit, after, ..Page::default() } };
     let listed = |limit| {
-        let (mut holders, mut after) = (Vec::new(), None);
+        let mut holders = Vec::new();
+        let mut after = None;
         loop {
             let Answer::Lease(status) = world.query(2, &page(limit, after)) else { panic!("it lives") };
             assert!(status.entries.len() <= limit);

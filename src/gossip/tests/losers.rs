@@ -109,7 +109,8 @@ fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_
 #[test]
 fn a6_the_winner_is_not_notified() {
     let mut world = calm(2);
-    let (left, right) = (world.lease(1, 60_000), world.lease(2, 60_000));
+    let left = world.lease(1, 60_000);
+    let right = world.lease(2, 60_000);
     world.run(100);
     world.cut(&[&[1], &[2]]);
     granted(world.register_with(1, "x", "left", &left));
@@ -141,7 +142,8 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
     let mut world = calm(2);
     let lease = world.lease(1, 2_000);
     let first = granted(world.register_with(1, "x", "away", &lease));
-    let (group, member) = ("g".parse().unwrap(), "m".parse().unwrap());
+    let group = "g".parse().unwrap();
+    let member = "m".parse().unwrap();
     let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
     assert!(matches!(world.execute(1, join), Outcome::Granted { .. }));
     world.run(100);
@@ -169,7 +171,8 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
 #[test]
 fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
     let mut world = calm(2);
-    let (left, right) = (world.lease(1, 60_000), world.lease(2, 2_000));
+    let left = world.lease(1, 60_000);
+    let right = world.lease(2, 2_000);
     world.run(100);
     world.cut(&[&[1], &[2]]);
     granted(world.register_with(1, "x", "same", &left));
@@ -215,7 +218,8 @@ fn records_are_bounded_and_the_oldest_go_first() {
 #[test]
 fn a_replaced_record_leaves_no_stale_reference_from_its_lease() {
     let mut records = LossRecords::default();
-    let (late, mut early) = (record(1, 9), record(1, 4));
+    let late = record(1, 9);
+    let mut early = record(1, 4);
     early.defeat.lease = Some("other".parse().unwrap());
     records.add(late);
     records.add(early);
@@ -230,7 +234,8 @@ fn a_replaced_record_leaves_no_stale_reference_from_its_lease() {
 #[test]
 fn one_grant_that_two_nodes_withdraw_has_one_record() {
     let mut records = LossRecords::default();
-    let (late, early) = (record(1, 9), record(1, 4));
+    let late = record(1, 9);
+    let early = record(1, 4);
     let lease = "l".parse().unwrap();
     records.add(late.clone());
     records.add(early.clone());

@@ -15,7 +15,8 @@ fn calm(size: u64) -> World {
 
 /// Notifies these nodes that they are the only members, and that all others were removed.
 fn remain(world: &mut World, members: &[NodeId], removed: &[NodeId]) {
-    let (members, removed) = (members.iter().copied().collect::<BTreeSet<_>>(), removed.iter().copied().collect());
+    let members = members.iter().copied().collect::<BTreeSet<_>>();
+    let removed = removed.iter().copied().collect();
     for node in members.clone() {
         world.with(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
     }
@@ -64,7 +65,8 @@ fn a3_a_removed_node_takes_only_the_leases_with_it_that_nobody_keeps_alive() {
 fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
     let mut world = World::new(1, 4, SimConfig { flaws, ..SimConfig::default() });
-    let (moved, abandoned) = (world.lease(4, 3_000), world.lease(4, 3_000));
+    let moved = world.lease(4, 3_000);
+    let abandoned = world.lease(4, 3_000);
     let plain = granted(world.register(4, "plain", "o"));
     granted(world.register_with(4, "moved", "o", &moved));
     granted(world.register_with(4, "abandoned", "o", &abandoned));

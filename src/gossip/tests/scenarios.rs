@@ -169,7 +169,8 @@ fn a6_the_lowest_live_node_withdraws_for_a_home_that_is_away() {
 fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_owner_back() {
     let mut world = calm(3);
     granted(world.register(3, "db", "old"));
-    let (group, member) = ("g".parse().unwrap(), "old:80".parse().unwrap());
+    let group = "g".parse().unwrap();
+    let member = "old:80".parse().unwrap();
     granted(world.execute(3, Action::Join { group, member, meta: Meta::empty(), lease: None }));
     world.run(50);
     world.kill(3);
@@ -426,7 +427,8 @@ fn a13_a_node_waits_for_a_slow_state_transfer_while_it_makes_progress() {
     let mut world = World::new(1, 2, SimConfig { kept_operations: 5, ..SimConfig::default() });
     let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<Meta>().unwrap();
     for at in 0..100 {
-        let (name, owner) = (format!("n{at}").parse().unwrap(), "o".parse().unwrap());
+        let name = format!("n{at}").parse().unwrap();
+        let owner = "o".parse().unwrap();
         let condition = Condition::Free;
         granted(world.execute(1, Action::Register { name, owner, meta: meta.clone(), lease: None, condition }));
     }

@@ -94,7 +94,8 @@ pub fn command(world: &mut World, node: NodeId, rng: &mut StdRng, tokens: &mut V
     let action = match rng.random_range(0..12) {
         0..=3 => register(&name, &owner, Condition::Free),
         4 => {
-            let (name, owner) = (name.parse().unwrap(), owner.parse().unwrap());
+            let name = name.parse().unwrap();
+            let owner = owner.parse().unwrap();
             Action::Register { name, owner, meta, lease: None, condition: Condition::Free }
         }
         5 => register(&name, &owner, Condition::Takeover),
@@ -241,7 +242,8 @@ fn a_registration_at_fifteen_nodes_costs_less_than_5_kb() {
         assert!(world.owners("service/billing/eu-west-1/000001").iter().all(|owner| owner.is_some() == registers));
         sent
     });
-    let (messages, bytes) = (busy.0 - idle.0, busy.1 - idle.1);
+    let messages = busy.0 - idle.0;
+    let bytes = busy.1 - idle.1;
     println!("{messages} messages, {bytes} bytes");
     assert!(messages >= 2 * 14 && bytes < 5_000, "{messages} messages, {bytes} bytes");
 }

@@ -30,7 +30,8 @@ impl Watchers {
     }
 
     fn check(&mut self, core: &Core, events: &[ChangeSet], now: Now) -> Result<(), String> {
-        let (view, records) = (self.views.entry(core.run()).or_default(), self.records.entry(core.run()).or_default());
+        let view = self.views.entry(core.run()).or_default();
+        let records = self.records.entry(core.run()).or_default();
         for change in events.iter().flat_map(|event| &event.changes) {
             view.apply(change)?;
             self.kinds.insert(kind(change));

@@ -28,8 +28,10 @@ struct Callers {
 impl Callers {
     fn call(&mut self, world: &mut World, node: NodeId) {
         let rng = &mut self.rng;
-        let (name, owner) = (format!("n{}", rng.random_range(0..3)), text(&format!("o{}", rng.random_range(0..3))));
-        let (group, member) = (text("g"), text(&format!("m{}", rng.random_range(0..3))));
+        let name = format!("n{}", rng.random_range(0..3));
+        let owner = text(&format!("o{}", rng.random_range(0..3)));
+        let group = text("g");
+        let member = text(&format!("m{}", rng.random_range(0..3)));
         let meta = text(&format!("{{\"at\":{}}}", rng.random_range(0..3)));
         let lease = self.leases.choose(rng).filter(|_| rng.random_bool(0.8)).map(|(lease, _)| lease.clone());
         let token = self.tokens.iter().rfind(|(of, _)| *of == name).map(|(_, token)| *token);
@@ -81,7 +83,8 @@ fn watched_storm(seed: u64, flaws: GossipFlaws) -> Watchers {
     let mut callers = Callers { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
     for _ in 0..8 {
         callers.run(&mut world);
-        let (node, left) = (rng.random_range(1..=size), rng.random_range(1..(1u64 << size) - 1));
+        let node = rng.random_range(1..=size);
+        let left = rng.random_range(1..(1u64 << size) - 1);
         let (a, b): (Vec<NodeId>, Vec<NodeId>) = (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
         match rng.random_range(0..9) {
             0..=2 => world.cut(&[&a, &b]),

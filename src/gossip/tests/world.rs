@@ -328,7 +328,8 @@ impl World {
                         Some(Operation::Add(grant)) => Some(Rank::of(self.config.policy, grant)),
                         _ => None,
                     };
-                    let (loser, winner) = (rank(&defeat.loser.1), rank(&defeat.winner.1));
+                    let loser = rank(&defeat.loser.1);
+                    let winner = rank(&defeat.winner.1);
                     if loser.is_none() || winner.is_none() {
                         self.wrong.push(format!("{id}: somebody was withdrawn who was never there"));
                     } else if loser < winner {
@@ -440,7 +441,9 @@ impl World {
     }
 
     pub fn register_with(&mut self, node: NodeId, name: &str, owner: &str, lease: &LeaseId) -> Outcome {
-        let (name, owner, lease) = (name.parse().unwrap(), owner.parse().unwrap(), Some(lease.clone()));
+        let name = name.parse().unwrap();
+        let owner = owner.parse().unwrap();
+        let lease = Some(lease.clone());
         self.execute(node, Action::Register { name, owner, meta: Meta::empty(), lease, condition: Condition::Free })
     }
 
@@ -496,7 +499,8 @@ impl World {
 }
 
 pub fn register(name: &str, owner: &str, condition: Condition) -> Action {
-    let (name, owner) = (name.parse().unwrap(), owner.parse().unwrap());
+    let name = name.parse().unwrap();
+    let owner = owner.parse().unwrap();
     Action::Register { name, owner, meta: Meta::empty(), lease: None, condition }
 }
 

@@ -44,7 +44,9 @@ pub enum Period {
 
 impl Period {
     pub fn of(timeline: &Timeline, op: &ClientOp) -> Self {
-        let (faults, end, span) = (&timeline.faults, timeline.run_end(), op.span());
+        let faults = &timeline.faults;
+        let end = timeline.run_end();
+        let span = op.span();
         if !counts(timeline, op) {
             return Period::NotCounted;
         }

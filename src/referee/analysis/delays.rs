@@ -20,7 +20,9 @@ pub struct WatchDelays {
 pub fn find(timeline: &Timeline) -> WatchDelays {
     let grants = timeline.names.all().filter(|grant| grant.fresh);
     let acked: HashMap<_, _> = grants.map(|grant| ((grant.key, grant.token), grant.acked)).collect();
-    let (mut registrations, mut expiries, mut reported) = (Vec::new(), Vec::new(), HashSet::new());
+    let mut registrations = Vec::new();
+    let mut expiries = Vec::new();
+    let mut reported = HashSet::new();
     // Without one order an entry can end at a node, and come back with its token.
     let mut had = HashSet::new();
     for event in &timeline.run.events {

@@ -187,7 +187,8 @@ impl RecordedFaults {
         let changes = self.felt().flat_map(|fault| [Some(fault.begin), fault.end]).flatten();
         let mut changes = changes.filter_map(|change| change.meet(span)).collect::<Vec<_>>();
         changes.sort_unstable();
-        let (mut longest, mut from) = (0, span.from);
+        let mut longest = 0;
+        let mut from = span.from;
         for change in changes {
             longest = longest.max(change.from.saturating_sub(from));
             from = from.max(change.to);

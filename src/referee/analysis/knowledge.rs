@@ -171,7 +171,8 @@ impl<'t> Knowledge<'t> {
     /// Returns whether the rival may win a conflict with the grant. In a system with conflict
     /// records the older one wins (protocol A4), by the clocks of their nodes.
     pub fn may_outrank(&self, rival: usize, grant: usize) -> bool {
-        let (rival, grant) = (&self.entry.grants[rival], &self.entry.grants[grant]);
+        let rival = &self.entry.grants[rival];
+        let grant = &self.entry.grants[grant];
         let is_skewed = || {
             let mut faults = self.timeline.faults.felt();
             faults.any(|fault| fault.action == ActionName::Skew && fault.begin.from <= rival.span.to)
@@ -205,7 +206,8 @@ impl<'t> Knowledge<'t> {
 
     /// Returns when each viewpoint must know of a call that `node` answered at `at`.
     fn spread(&self, node: NodeId, at: u64, call: usize) -> Vec<(usize, KnownSince)> {
-        let (propagation, kept_until) = (self.propagation, self.propagation.kept_until(node, at));
+        let propagation = self.propagation;
+        let kept_until = self.propagation.kept_until(node, at);
         // If all nodes show the same at the end, each shows what any of them knows.
         let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
         let at_end = at_end.filter(|_| kept_until == u64::MAX).map(|from| from - 1);
@@ -235,7 +237,8 @@ impl<'t> Knowledge<'t> {
 
     /// Notes the grants that a viewpoint has shown. Returns whether that was news.
     fn learn_from_holders(&mut self) -> bool {
-        let (entry, mut is_news) = (self.entry, false);
+        let entry = self.entry;
+        let mut is_news = false;
         for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
             let (Some(viewpoint), Shown::Holder(..), look) = (seen.viewpoint, seen.shown, seen.first()) else {
                 continue;
@@ -254,7 +257,8 @@ impl<'t> Knowledge<'t> {
 
     /// Notes the grants that a viewpoint knew and no longer showed. Returns whether that was news.
     fn learn_from_absences(&mut self) -> bool {
-        let (entry, mut is_news) = (self.entry, false);
+        let entry = self.entry;
+        let mut is_news = false;
         for grant in 0..entry.grants.len() {
             for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
                 let Some(viewpoint) = seen.viewpoint.filter(|_| self.lacks(grant, seen)) else { continue };
@@ -295,7 +299,8 @@ impl<'t> Knowledge<'t> {
 
     /// Notes the grants that calls have certainly ended. Returns whether that was news.
     fn learn_from_ends(&mut self) -> bool {
-        let (entry, mut is_news) = (self.entry, false);
+        let entry = self.entry;
+        let mut is_news = false;
         for end in entry.ends.iter().filter(|end| end.acked.is_some()) {
             let Some(viewpoint) = self.viewpoint_of(end) else { continue };
             for grant in 0..entry.grants.len() {
@@ -315,7 +320,8 @@ impl<'t> Knowledge<'t> {
 
     /// Returns whether the grant is gone at the viewpoint once it has answered the call.
     fn certainly_ends(&self, end: &GrantEnd, viewpoint: usize, grant: usize) -> bool {
-        let (grants, made) = (&self.entry.grants, &self.entry.grants[grant]);
+        let grants = &self.entry.grants;
+        let made = &self.entry.grants[grant];
         let knows = |grant: usize| self.known[grant].get(&viewpoint).is_some_and(|known| known.at < end.span.from);
         match end.target {
             EndTarget::Token(token) if made.token == Some(token) => made.span.from <= end.span.to,

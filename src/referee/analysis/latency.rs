@@ -39,7 +39,8 @@ pub struct Latency {
 }
 
 pub fn find(timeline: &Timeline) -> Latency {
-    let (mut by_call, mut in_faults) = (BTreeMap::<&str, Vec<u64>>::new(), Vec::new());
+    let mut by_call = BTreeMap::<&str, Vec<u64>>::new();
+    let mut in_faults = Vec::new();
     let mut seconds = vec![Vec::new(); (timeline.run_end() / 1_000_000_000) as usize + 1];
     for op in &timeline.ops {
         let Some(took) = op.acked().map(|acked| acked - op.invoked) else { continue };

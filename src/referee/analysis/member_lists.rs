@@ -75,7 +75,8 @@ fn has(seen: &Observation, group: &str, member: &str) -> bool {
 
 /// Returns each group and member with each time in which every view had it.
 fn memberships<'a>(views: &[&Observation<'a>]) -> Vec<(&'a str, &'a str, Span)> {
-    let (mut open, mut closed) = (BTreeMap::<(&str, &str), Span>::new(), Vec::new());
+    let mut open = BTreeMap::<(&str, &str), Span>::new();
+    let mut closed = Vec::new();
     for seen in views {
         let groups = seen.view.groups.iter();
         let now: BTreeSet<(&str, &str)> =

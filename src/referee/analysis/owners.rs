@@ -148,7 +148,8 @@ fn held_by_clients<'a>(timeline: &'a Timeline, name: &str) -> Vec<Hold<'a>> {
 pub fn withdrawn_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
     let shows = |seen: &Observation| seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token);
     let range = timeline.showing(grant.key);
-    let (first, showing) = (range.start, &timeline.views[range]);
+    let first = range.start;
+    let showing = &timeline.views[range];
     let Some(last) = showing.iter().rposition(shows) else {
         return timeline.views_from(grant.acked).find(|seen| Some(seen.node) == grant.node).map(|seen| seen.at);
     };

@@ -33,7 +33,8 @@ pub struct Propagation<'t> {
 
 impl<'t> Propagation<'t> {
     pub fn of(timeline: &'t Timeline<'t>) -> Self {
-        let (faults, nodes) = (&timeline.faults, &timeline.run.header.nodes);
+        let faults = &timeline.faults;
+        let nodes = &timeline.run.header.nodes;
         let lasting = faults.felt().filter(|fault| fault.lasts);
         let lasting_from = lasting.map(|fault| fault.begin.from).min().unwrap_or(u64::MAX);
         let kills = faults.felt().filter(|fault| fault.kills());
@@ -88,7 +89,8 @@ impl<'t> Propagation<'t> {
 
     /// Returns when all core nodes must agree on what happened by `at`.
     pub fn settled(&self, at: u64) -> u64 {
-        let (bounds, stalls) = (self.timeline.run.bounds, &self.timeline.stalls);
+        let bounds = self.timeline.run.bounds;
+        let stalls = &self.timeline.stalls;
         // With consensus, a follower applies a write only once its own disk has it.
         let is_slow = self.timeline.one_order() || at >= self.lasting_from;
         let end = stalls.after(at, ns(if is_slow { bounds.convergence } else { bounds.confirmation }));
@@ -178,7 +180,8 @@ fn disturbances(timeline: &Timeline) -> Vec<Span> {
 }
 
 fn certain_cut(timeline: &Timeline, fault: &RecordedFault) -> Option<(Span, BTreeSet<(NodeId, NodeId)>)> {
-    let (span, nodes) = (fault.in_force(timeline.run_end())?, &timeline.run.header.nodes);
+    let span = fault.in_force(timeline.run_end())?;
+    let nodes = &timeline.run.header.nodes;
     // Both ends cut a link, but a node that was stopped does so only after it has woken up.
     let was_stopped = |node: NodeId| timeline.faults.stopped_within(node, span);
     let is_cut = |from: NodeId, to: NodeId| fault.cut.contains(&(from, to)) && !(was_stopped(from) && was_stopped(to));

@@ -124,10 +124,13 @@ impl<'a> Sightings<'a> {
     }
 
     fn see(&mut self, id: EntryId<'a>, call: usize, shown: Shown<'a>) {
-        let (op, promises) = (&self.timeline.ops[call], self.timeline.run.promises);
+        let op = &self.timeline.ops[call];
+        let promises = self.timeline.run.promises;
         // A read that may fail for lack of peers may also have asked them.
         let is_own = !op.operation.is_read() || promises.one_order || promises.available;
-        let (node, viewpoint, looks) = (op.node.unwrap_or_default(), self.viewpoint_of(op), Rc::from([op.span()]));
+        let node = op.node.unwrap_or_default();
+        let viewpoint = self.viewpoint_of(op);
+        let looks = Rc::from([op.span()]);
         self.entry(id).sightings.push(Sighting {
             node,
             viewpoint,
@@ -297,7 +300,9 @@ impl<'a> ViewSeries<'a> {
     fn add_to(&self, entry: &mut EntryHistory<'a>) {
         let id = (entry.key, entry.member);
         let mut add = |range: Range<usize>, shown| {
-            let (node, viewpoint, looks) = (self.node, self.viewpoint, self.looks.clone());
+            let node = self.node;
+            let viewpoint = self.viewpoint;
+            let looks = self.looks.clone();
             if !range.is_empty() {
                 entry.sightings.push(Sighting { node, viewpoint, shown, call: None, is_own: true, looks, range });
             }

@@ -178,7 +178,8 @@ impl<'a> Timeline<'a> {
         }
         for seen in self.views_from(from).filter(|seen| self.in_core(seen.node)) {
             let held = seen.view.names.get(name);
-            let (owner, token) = (held.map(|held| held.0.as_str()), held.map(|held| held.1.as_str()));
+            let owner = held.map(|held| held.0.as_str());
+            let token = held.map(|held| held.1.as_str());
             last.add(Some(seen.node), seen.from, FinalOwner { owner, token, at: seen.at });
         }
         last.all()

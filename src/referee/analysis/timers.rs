@@ -55,7 +55,8 @@ impl<'t> LeaseTimers<'t> {
     }
 
     fn knows_end(&self, restart: &Restart, node: NodeId, span: Span, view: Option<&DatedView>) -> bool {
-        let (timeline, end) = (self.timeline, self.end(restart));
+        let timeline = self.timeline;
+        let end = self.end(restart);
         let heard =
             if restart.node == node { span.from } else { view.map_or(0, |view| view.includes_of(restart.node)) };
         let spread = Span { from: span.from.saturating_sub(ns(timeline.run.bounds.confirmation)), to: span.to };

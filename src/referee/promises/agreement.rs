@@ -23,8 +23,10 @@ pub const PROMISE: Promise = Promise {
 };
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
-    let (mut judgement, mut undecided) = (Judgement::default(), BTreeSet::new());
+    let sightings = Sightings::of(timeline);
+    let propagation = Propagation::of(timeline);
+    let mut judgement = Judgement::default();
+    let mut undecided = BTreeSet::new();
     for entry in sightings.entries() {
         if let Some(violation) = first_difference(timeline, &propagation, entry) {
             judgement.add(Some(violation));
@@ -82,7 +84,8 @@ fn first_difference(timeline: &Timeline, propagation: &Propagation, entry: &Entr
         late.min_by_key(|(span, ..)| span.to)
     });
     let (span, one, other, looks) = differences.min_by_key(|(span, ..)| span.to)?;
-    let (one, other) = (entry.report(timeline, one, looks[0]), entry.report(timeline, other, looks[1]));
+    let one = entry.report(timeline, one, looks[0]);
+    let other = entry.report(timeline, other, looks[1]);
     let text = format!("{one} and {other}; they had differed so since {}", seconds(span.from));
     let grants = entry.grants.iter().filter(|grant| grant.span.from <= span.from).map(|grant| grant.call);
     let ends = entry.ends.iter().filter(|end| end.span.from <= span.from).map(|end| end.call);
@@ -99,7 +102,8 @@ pub mod tests {
 
     /// Lets one server lack a name from the last views on, while the referee goes on watching.
     fn lacks_to_the_end(real: &Timeline, edit: &mut Edit) -> Option<String> {
-        let (grant, node) = (stays(real, edit)?, *edit.pick(&real.run.header.nodes)?);
+        let grant = stays(real, edit)?;
+        let node = *edit.pick(&real.run.header.nodes)?;
         watch_longer(real, edit);
         hide_name(edit, grant.key, &[node], Span { from: real.run_end(), to: u64::MAX })
     }
@@ -128,19 +132,22 @@ pub mod tests {
             )
         }),
         Mutation::harmless("cp,ap", "one server lacks a name for two seconds after a heal", |real, edit| {
-            let (grant, healed) = (stays(real, edit)?, real.faults.last_heal()?);
+            let grant = stays(real, edit)?;
+            let healed = real.faults.last_heal()?;
             watch_longer(real, edit);
             hide_name(edit, grant.key, &[1], Span { from: healed, to: healed + 2 * SECOND });
             Some(grant.key.into())
         }),
         Mutation::harmless("cp,ap", "one server lacks a name while the machine stalls", |real, edit| {
-            let (grant, end) = (stays(real, edit)?, real.run_end());
+            let grant = stays(real, edit)?;
+            let end = real.run_end();
             watch_longer(real, edit);
             edit.stall(Span { from: end + SECOND, to: end + 9 * SECOND });
             hide_name(edit, grant.key, &[1], Span { from: end, to: end + 9 * SECOND })
         }),
         Mutation::unknown("cp,ap", "the servers differ in their last views only", |real, edit| {
-            let (grant, last) = (stays(real, edit)?, real.views.last()?);
+            let grant = stays(real, edit)?;
+            let last = real.views.last()?;
             hide_name(edit, grant.key, &[last.node], Span::at(last.at))
         }),
         Mutation::unknown("cp,ap", "one server is not observed after the last heal", |real, edit| {

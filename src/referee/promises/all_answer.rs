@@ -18,7 +18,9 @@ pub const PROMISE: Promise = Promise {
 };
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (mut judgement, mut in_faults, mut stalled) = (Judgement::default(), 0, 0);
+    let mut judgement = Judgement::default();
+    let mut in_faults = 0;
+    let mut stalled = 0;
     for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| availability::counts(timeline, op)) {
         // A call that is open at the end of a history may not have reached its deadline.
         if op.ended.is_none() {

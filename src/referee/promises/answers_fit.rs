@@ -66,7 +66,8 @@ pub mod tests {
             };
             let views: Vec<usize> = (0..edit.events.len()).filter(is_view).collect();
             let at = edit.pick(views)?;
-            (edit.events[at].kind, edit.events[at].error) = (EventKind::Fail, Some(format!("{MISFIT}: twice")));
+            edit.events[at].kind = EventKind::Fail;
+            edit.events[at].error = Some(format!("{MISFIT}: twice"));
             Some(String::new())
         }),
         Mutation::harmless("cp,ap", "a read times out", |timeline, edit| fail_read(timeline, edit, "timed out")),

@@ -29,7 +29,9 @@ const VIEWS_APART_NS: u64 = 1_000_000_000;
 
 fn judge(timeline: &Timeline) -> Judgement {
     let horizons = Horizons::of(timeline);
-    let (mut judgement, mut after_loss, mut open) = (Judgement::default(), 0, 0);
+    let mut judgement = Judgement::default();
+    let mut after_loss = 0;
+    let mut open = 0;
     for lease in leased::all(timeline).values() {
         for (call, op) in lease.calls.iter().filter(|(_, op)| !lease.may_be_revoked(op.span().to, None)) {
             let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { digest: Some(digest), .. }), .. } =
@@ -82,7 +84,9 @@ fn has_unknown_token(lease: &UsedLease, keep_alive: &ClientOp) -> bool {
 
 /// Returns whether the lease held the grant at the keep-alive's node. None: that is not certain.
 fn is_held(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant, keep_alive: &ClientOp) -> Option<bool> {
-    let (grant, span, node) = (leased.grant, keep_alive.span(), keep_alive.node?);
+    let grant = leased.grant;
+    let span = keep_alive.span();
+    let node = keep_alive.node?;
     let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
     let is_restarted = |from: u64| was_killed(timeline, node, Span { from, to: span.to });
     let is_gone = grants.ended_by(grant).any(|end| {
@@ -98,7 +102,8 @@ fn is_held(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant, keep_
         return (grant.acked < span.from && span.to < leased.given_up).then_some(true);
     }
     let (Some(before), Some(after)) = horizons.around(node, span) else { return None };
-    let (before, after) = (before.seen, after.seen);
+    let before = before.seen;
+    let after = after.seen;
     let both = Span { from: before.from, to: after.at };
     let is_steady = both.len() < VIEWS_APART_NS && both.to < leased.given_up && !was_killed(timeline, node, both);
     let has_older_rival = || grants.of(grant.key).iter().any(|it| it.owner != grant.owner && it.invoked < grant.acked);
@@ -123,7 +128,8 @@ fn violation(
     call: usize,
     wrong: Option<(&LeasedGrant, Option<bool>)>,
 ) -> Violation {
-    let (op, id) = (&timeline.ops[call], lease.id);
+    let op = &timeline.ops[call];
+    let id = lease.id;
     let (key, what) = match wrong {
         Some((leased, Some(true))) => (leased.grant.key, format!("lacks token {}, which it held", leased.grant.token)),
         Some((leased, _)) => (leased.grant.key, format!("has token {}, which it had lost", leased.grant.token)),

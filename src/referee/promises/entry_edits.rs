@@ -94,7 +94,8 @@ pub fn ended_after_it_was_shown<'t>(
 /// Returns the last view of a node before it is killed, and its first view after that.
 pub fn around_restart<'t>(real: &'t Timeline<'t>) -> Option<(&'t Observation<'t>, &'t Observation<'t>)> {
     let kill = real.faults.felt().find(|fault| fault.kills())?;
-    let (node, felt) = (*kill.nodes.first()?, kill.felt(real.run_end()));
+    let node = *kill.nodes.first()?;
+    let felt = kill.felt(real.run_end());
     let last = real.views.iter().rfind(|seen| seen.node == node && seen.at < felt.from)?;
     Some((last, real.views_from(felt.to).find(|seen| seen.node == node)?))
 }

@@ -18,7 +18,8 @@ pub const PROMISE: Promise = Promise {
 fn judge(timeline: &Timeline) -> Judgement {
     let found = stale::find(timeline);
     let violation = |StaleRead { read, write, age }: &StaleRead| {
-        let (shown, written) = (timeline.ops[*read].describe(), timeline.ops[*write].describe());
+        let shown = timeline.ops[*read].describe();
+        let written = timeline.ops[*write].describe();
         let text = format!("“{shown}” began {:.1} ms after the answer to “{written}”", ms(*age));
         Violation::of_call(timeline, *read, text, [*write])
     };

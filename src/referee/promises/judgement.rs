@@ -166,7 +166,8 @@ impl Promise {
             (found, _, _) => (Verdict::Violated, format!("{} in {judged}", plural(found, "violation"))),
         };
         let detail = detail + &note.map(|note| format!("; {note}")).unwrap_or_default();
-        let (Self { id, title, rule, .. }, promised) = (*self, (self.promised)(timeline.run.promises));
+        let Self { id, title, rule, .. } = *self;
+        let promised = (self.promised)(timeline.run.promises);
         JudgedPromise { id, title, rule, promised, tested, verdict, cases, detail, violations }
     }
 }

@@ -21,7 +21,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 /// Counts each name or group whose search came to an end.
 pub fn judge_keys(timeline: &Timeline, scope: Scope) -> Judgement {
-    let (mut judgement, mut undecided) = (Judgement::default(), Vec::new());
+    let mut judgement = Judgement::default();
+    let mut undecided = Vec::new();
     for (key, result) in linearizable::check(timeline, scope) {
         match result {
             KeyResult::Linearizable => judgement.add(None),

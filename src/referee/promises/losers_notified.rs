@@ -36,7 +36,8 @@ fn judge(timeline: &Timeline) -> Judgement {
     let propagation = Propagation::of(timeline);
     let reported = timeline.reports.iter().flat_map(|report| report.records);
     let records: BTreeMap<&str, &Conflict> = reported.map(|record| (record.id.as_str(), record)).collect();
-    let (mut judgement, mut unjudged) = (Judgement::default(), 0);
+    let mut judgement = Judgement::default();
+    let mut unjudged = 0;
     let mut keep_alives: HashMap<&str, Vec<usize>> = HashMap::new();
     let mut had = conflict_events(timeline);
     let mut misled = BTreeMap::new();
@@ -94,7 +95,8 @@ fn check_loser(
     let reports =
         |call: usize| lost(timeline.ops[call].operation).map(|lost| lost.iter().any(|lost| lost.id == record.id));
     let dropped_at = dropped_everywhere_at(timeline, grant);
-    let (mut is_judged, mut is_acknowledged) = (false, false);
+    let mut is_judged = false;
+    let mut is_acknowledged = false;
     for call in keep_alives.iter().copied() {
         is_acknowledged |= acknowledges(&call);
         let op = &timeline.ops[call];
@@ -119,7 +121,9 @@ fn check_loser(
         });
         let Some(since) = knew.map(|had| had.by.to).chain(all_knew).min() else { continue };
         if !is_reported && !is_acknowledged {
-            let (loser, since_text, at) = (&record.loser.0, seconds(since), seconds(op.invoked));
+            let loser = &record.loser.0;
+            let since_text = seconds(since);
+            let at = seconds(op.invoked);
             let text = format!(
                 "{loser} had lost it by {since_text}, yet {} did not say so to a keep-alive at {at}",
                 op.server()
@@ -166,7 +170,8 @@ fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64>
 
 /// Returns what is untrue in a notice to the lease, if anything is.
 fn untruth(timeline: &Timeline, lease: &str, notice: &Conflict, records: &BTreeMap<&str, &Conflict>) -> Option<String> {
-    let (name, (loser, token)) = (&notice.name, &notice.loser);
+    let name = &notice.name;
+    let (loser, token) = &notice.loser;
     let acked =
         timeline.names.of(name).iter().filter(|grant| grant.token == token).map(|grant| (grant.owner, grant.lease));
     let unanswered = timeline.names.unanswered(name).map(|grant| (grant.owner, grant.lease));

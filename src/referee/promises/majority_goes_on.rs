@@ -27,7 +27,9 @@ const CALLS_SHOWN: usize = 5;
 fn judge(timeline: &Timeline) -> Judgement {
     let election = ns(timeline.run.bounds.election);
     let faults: Vec<_> = timeline.faults.all.iter().filter(|fault| leaves_majority(timeline, fault)).collect();
-    let (mut judgement, mut tried, mut acked) = (Judgement::default(), 0, 0);
+    let mut judgement = Judgement::default();
+    let mut tried = 0;
+    let mut acked = 0;
     for fault in &faults {
         let Some(span) = fault.in_force(timeline.run_end()) else { continue };
         let first = timeline.ops.partition_point(|op| op.invoked < span.from);
@@ -49,8 +51,10 @@ fn judge(timeline: &Timeline) -> Judgement {
             judgement.cases += usize::from(last.is_some_and(|op| op.outcome == OpOutcome::Ok));
             continue;
         }
-        let (ok, all) = (by_node.values().map(|(ok, _)| ok).sum::<usize>(), writes.len());
-        (acked, tried) = (acked + ok, tried + all);
+        let ok = by_node.values().map(|(ok, _)| ok).sum::<usize>();
+        let all = writes.len();
+        acked += ok;
+        tried += all;
         let going_on = by_node.values().filter(|(ok, all)| ok * 2 >= *all).count();
         let has_stopped = if timeline.run.promises.leader_only {
             !acknowledges_in_second_half(timeline, span)
@@ -58,7 +62,8 @@ fn judge(timeline: &Timeline) -> Judgement {
             going_on * 2 < by_node.len()
         };
         judgement.add(has_stopped.then(|| {
-            let (kind, from) = (&fault.kind, seconds(span.from));
+            let kind = &fault.kind;
+            let from = seconds(span.from);
             let bound = ms(election) / 1e3;
             let text = format!(
                 "during {kind}, from {from}, the large side had {bound:.1} s for an election, and then acknowledged {ok} \

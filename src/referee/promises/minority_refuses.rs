@@ -21,7 +21,9 @@ pub const PROMISE: Promise = Promise {
 const ANSWER_NS: u64 = 100_000_000;
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (mut judgement, mut refused, mut unknown) = (Judgement::default(), 0, 0);
+    let mut judgement = Judgement::default();
+    let mut refused = 0;
+    let mut unknown = 0;
     for (call, op) in timeline.ops.iter().enumerate() {
         // While a fault begins or ends, a node may be on either side.
         let first_moments = Span { from: op.invoked, to: op.span().to.min(op.invoked + ANSWER_NS) };
@@ -50,7 +52,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// Returns whether a node reaches another one that has a majority, as across a bridge between
 /// sides of different sizes. That one may be the leader, and answer for it.
 fn can_forward(timeline: &Timeline, node: u64, at: u64) -> bool {
-    let (nodes, faults) = (&timeline.run.header.nodes, &timeline.faults);
+    let nodes = &timeline.run.header.nodes;
+    let faults = &timeline.faults;
     let reaches =
         |one: u64, other: u64| one == other || (faults.passes(one, other, at) && faults.passes(other, one, at));
     let has_majority = |one: u64| nodes.iter().filter(|other| reaches(one, **other)).count() * 2 > nodes.len();
@@ -88,7 +91,9 @@ pub mod tests {
     fn answer(edit: &mut Edit, op: &ClientOp, with: RegisterResult) -> Option<String> {
         let answer = edit.answer(op);
         let Operation::Register { name, result, .. } = &mut answer.operation else { return None };
-        (answer.kind, answer.error, *result) = (EventKind::Ok, None, Some(with));
+        answer.kind = EventKind::Ok;
+        answer.error = None;
+        *result = Some(with);
         Some(name.clone())
     }
 

@@ -90,7 +90,9 @@ impl Edit {
     pub fn unanswer(&mut self, op: &ClientOp, kind: EventKind) {
         let asked = self.events[op.index as usize].operation.clone();
         let answer = self.answer(op);
-        (answer.kind, answer.operation, answer.error) = (kind, asked, Some("timed out".to_owned()));
+        answer.kind = kind;
+        answer.operation = asked;
+        answer.error = Some("timed out".to_owned());
     }
 
     /// Removes the events that match, with their invocations and completions.
@@ -110,8 +112,11 @@ impl Edit {
         node: Option<NodeId>,
         operation: Operation,
     ) -> &mut HistoryEvent {
-        let (index, kind) = (self.events.len() as u64, EventKind::Ok);
-        let (side, error, end_of) = (None, None, None);
+        let index = self.events.len() as u64;
+        let kind = EventKind::Ok;
+        let side = None;
+        let error = None;
+        let end_of = None;
         self.events.push(HistoryEvent { index, time, kind, process, operation, node, side, error, end_of });
         self.events.last_mut().unwrap()
     }
@@ -121,7 +126,8 @@ impl Edit {
     pub fn call(&mut self, time: u64, node: NodeId, operation: Operation) {
         let process = Process::Client(1_000_000 + self.events.len() as u64);
         let asked = self.add(time, process, Some(node), operation.clone());
-        (asked.kind, asked.side) = (EventKind::Invoke, Some(Side::Whole));
+        asked.kind = EventKind::Invoke;
+        asked.side = Some(Side::Whole);
         let invoked = asked.index;
         self.add(time + 1_000, process, Some(node), operation).end_of = Some(invoked);
     }
@@ -187,7 +193,8 @@ fn try_at(promise: &Promise, mutation: &Mutation, real: &Timeline, place: u64) -
 }
 
 fn with_events(run: &FinishedRun, events: Vec<HistoryEvent>) -> FinishedRun {
-    let (header, required) = (run.header.clone(), run.required.clone());
+    let header = run.header.clone();
+    let required = run.required.clone();
     FinishedRun { header, events, required, facts: Vec::new(), ..*run }
 }
 

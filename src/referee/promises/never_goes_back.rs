@@ -36,7 +36,8 @@ struct NodeProgress {
 }
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
+    let sightings = Sightings::of(timeline);
+    let propagation = Propagation::of(timeline);
     let nodes = timeline.run.header.nodes.iter().map(|node| NodeProgress::of(timeline, &sightings, *node));
     let nodes: Vec<NodeProgress> = nodes.collect();
     let mut judgement = Judgement::default();
@@ -95,7 +96,9 @@ impl NodeProgress {
         let behind = self.lists(timeline).filter_map(|(call, revision)| {
             let op = &timeline.ops[call];
             let (at, reached) = self.reaching(revision.checked_add(1)?).filter(|(at, _)| *at < op.invoked)?;
-            let (node, at, answer) = (self.node, seconds(at), op.describe());
+            let node = self.node;
+            let at = seconds(at);
+            let answer = op.describe();
             let text = format!("server {node} had shown revision {reached} by {at}, yet answered later “{answer}”");
             Some(Violation::of_call(timeline, call, text, []))
         });
@@ -120,7 +123,8 @@ impl NodeProgress {
                 ..Violation::new(entry.key, text, Span { from: since, to: look.to }, calls)
             }
         };
-        let (mut found, mut dropped) = (Vec::new(), BTreeMap::new());
+        let mut found = Vec::new();
+        let mut dropped = BTreeMap::new();
         for (grant, made) in entry.grants.iter().enumerate() {
             let Some(token) = made.token.and_then(|token| token.parse().ok()) else { continue };
             let Some((since, reached)) = self.reaching(token) else { continue };

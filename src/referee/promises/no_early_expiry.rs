@@ -55,7 +55,8 @@ fn judge(timeline: &Timeline) -> Judgement {
             looks.extend(of_entry.filter(|look| look.span.to < leased.given_up));
         }
         looks.sort_by_key(|look| look.span.to);
-        let (mut is_case, mut found) = (false, BTreeMap::new());
+        let mut is_case = false;
+        let mut found = BTreeMap::new();
         for look in looks.iter().filter(|look| !lease.may_be_revoked(look.span.to, look.call)) {
             let Some(proof) = lease.must_live(look.node, look.span) else { continue };
             is_case = true;
@@ -71,7 +72,10 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 fn violation(timeline: &Timeline, lease: &UsedLease, look: &Look, end: &str, proof: usize) -> Violation {
     let span = Span { from: timeline.ops[proof].invoked, to: look.span.to };
-    let (at, id, ttl, passed) = (seconds(span.to), lease.id, ms(lease.history.ttl_ns), ms(span.len()));
+    let at = seconds(span.to);
+    let id = lease.id;
+    let ttl = ms(lease.history.ttl_ns);
+    let passed = ms(span.len());
     let text = format!("{end} at {at}, only {passed:.0} ms after lease {id} was given {ttl:.0} ms");
     let calls = look.granted_by.into_iter().chain([proof]).chain(look.call);
     Violation { culprit: look.call, ..Violation::new(look.key, text, span, calls) }
@@ -138,7 +142,8 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
 
 /// Returns the answers about the entry's key that have to show the latest state.
 fn reads<'t>(timeline: &Timeline, calls: &[usize], leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
-    let (grant, promises) = (leased.grant, timeline.run.promises);
+    let grant = leased.grant;
+    let promises = timeline.run.promises;
     let later = calls.iter().map(|call| (*call, &timeline.ops[*call])).filter(|(_, op)| op.invoked > grant.acked);
     let ordered =
         later.filter(|(_, op)| if op.operation.is_read() { promises.linearizable } else { promises.one_order });
@@ -197,7 +202,8 @@ pub mod tests {
 
     /// Lets a new owner be granted the name of a grant.
     pub fn grant_to_rival(edit: &mut Edit, grant: &AckedGrant, at: u64, token: &str) -> Option<String> {
-        let (name, result) = (grant.key.to_owned(), Some(RegisterResult::Granted { token: token.to_owned() }));
+        let name = grant.key.to_owned();
+        let result = Some(RegisterResult::Granted { token: token.to_owned() });
         edit.call(at, 1, Operation::Register { name, owner: "rival".to_owned(), lease: None, result });
         Some(grant.key.into())
     }
@@ -220,7 +226,8 @@ pub mod tests {
     }
 
     fn expiry_event(edit: &mut Edit, grant: &AckedGrant, at: u64) -> Option<String> {
-        let (key, lease) = (grant.key.into(), grant.lease.map(Into::into));
+        let key = grant.key.into();
+        let lease = grant.lease.map(Into::into);
         let changes = vec![WatchedChange { key, lease, ..WatchedChange::of_kind(ChangeKind::Expired) }];
         let event = Operation::Watched(WatcherEvent::Change { revision: None, changes });
         edit.add(at, Process::Watcher(0), grant.node, event);

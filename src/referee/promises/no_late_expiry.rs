@@ -43,8 +43,10 @@ struct DueLease<'t> {
 }
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (leases, elections) = (leased::all(timeline), elections(timeline));
-    let (horizons, propagation) = (Horizons::of(timeline), Propagation::of(timeline));
+    let leases = leased::all(timeline);
+    let elections = elections(timeline);
+    let horizons = Horizons::of(timeline);
+    let propagation = Propagation::of(timeline);
     let mut due = BTreeMap::new();
     for (id, lease) in &leases {
         let timers = (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
@@ -57,7 +59,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         check_answers(timeline, &mut due);
         check_watchers(timeline, &mut due);
     }
-    let (mut judgement, mut unseen) = (Judgement::default(), 0);
+    let mut judgement = Judgement::default();
+    let mut unseen = 0;
     for DueLease { lease, is_seen, found, .. } in due.into_values() {
         let had_entries = lease.grants.iter().any(|leased| leased.given_up == u64::MAX);
         let ran_out = had_entries && !lease.may_be_revoked(u64::MAX, None);
@@ -73,7 +76,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// Returns the times in which a leadership may have begun, or no leader could commit.
 fn elections(timeline: &Timeline) -> Vec<Span> {
     let mut spans = Vec::new();
-    let (mut named, mut leader) = (HashMap::new(), None);
+    let mut named = HashMap::new();
+    let mut leader = None;
     for seen in &timeline.views {
         let is_news = named.insert(seen.node, seen.view.leader) != Some(seen.view.leader);
         // A node that returns learns of the present leader. That is no election.
@@ -128,9 +132,12 @@ fn deadline(timeline: &Timeline, lease: &UsedLease, elections: &[Span]) -> u64 {
 impl<'t> DueLease<'t> {
     /// Notes that something showed the lease or its entry at `at`. `how` is a clause.
     fn convict(&mut self, timeline: &Timeline, key: &'t str, how: String, at: u64, call: Option<usize>) {
-        let (lease, proof) = (self.lease, self.lease.last_proof(self.deadline));
+        let lease = self.lease;
+        let proof = self.lease.last_proof(self.deadline);
         let since = proof.map_or(0, |proof| timeline.ops[proof].invoked);
-        let (id, ttl, deadline) = (lease.id, ms(lease.history.ttl_ns), seconds(self.deadline));
+        let id = lease.id;
+        let ttl = ms(lease.history.ttl_ns);
+        let deadline = seconds(self.deadline);
         let text = format!("{how} at {}, but lease {id} of {ttl:.0} ms had to end by {deadline}", seconds(at));
         let made = lease.grants.iter().filter(|leased| leased.grant.key == key).map(|leased| leased.grant.op);
         let violation = Violation::new(key, text, Span { from: since, to: at }, made.chain(proof).chain(call));
@@ -140,7 +147,8 @@ impl<'t> DueLease<'t> {
 
 /// Checks each node's first view of the state after the deadline.
 fn check_views(timeline: &Timeline, horizons: &Horizons, timers: Option<&LeaseTimers>, due: &mut DueLease) {
-    let (lease, deadline) = (due.lease, due.deadline);
+    let lease = due.lease;
+    let deadline = due.deadline;
     let is_late = |view: &&DatedView| match timers {
         None => view.includes.values().any(|time| *time > deadline),
         Some(timers) => {

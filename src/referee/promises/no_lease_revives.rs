@@ -22,8 +22,10 @@ pub const PROMISE: Promise = Promise {
 };
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (horizons, propagation) = (Horizons::of(timeline), Propagation::of(timeline));
-    let (mut judgement, mut excused) = (Judgement::default(), 0);
+    let horizons = Horizons::of(timeline);
+    let propagation = Propagation::of(timeline);
+    let mut judgement = Judgement::default();
+    let mut excused = 0;
     for lease in leased::all(timeline).values() {
         let timers = (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
         let answered = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
@@ -51,9 +53,12 @@ fn judge(timeline: &Timeline) -> Judgement {
                     continue;
                 };
             judgement.add(is_alive.then(|| {
-                let (server, answer, at) = (op.server(), op.describe(), seconds(op.span().to));
+                let server = op.server();
+                let answer = op.describe();
+                let at = seconds(op.span().to);
                 let text = format!("{server} answered “{answer}” at {at}, but {before} at {}", seconds(from));
-                let (span, calls) = (Span { from, to: op.span().to }, cause.into_iter().chain([*call]));
+                let span = Span { from, to: op.span().to };
+                let calls = cause.into_iter().chain([*call]);
                 Violation { culprit: Some(*call), ..Violation::new(lease.key_of(op), text, span, calls) }
             }));
         }

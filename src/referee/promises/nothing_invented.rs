@@ -46,7 +46,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         for grant in entry.grants.iter().filter(|_| timeline.run.abilities.tokens) {
             let Some(token) = grant.token else { continue };
             if let Some(other) = tokens.insert(token, grant.call) {
-                let [earlier, later] = [other.min(grant.call), other.max(grant.call)];
+                let earlier = other.min(grant.call);
+                let later = other.max(grant.call);
                 let [one, two] = [earlier, later].map(|call| timeline.ops[call].describe());
                 let text = format!("token {token} names two grants: “{one}” and “{two}”");
                 judgement.violations.push(Violation::of_call(timeline, later, text, [earlier]));
@@ -102,11 +103,13 @@ pub mod tests {
             show_name(edit, &intruder, &[1], Span { from: grant.acked + 1, to: u64::MAX })
         }),
         Mutation::convicted("cp,ap", "one view has a name that nobody has asked for", |real, edit| {
-            let (seen, grant) = (edit.pick(&real.views)?, edit.pick(real.names.all())?);
+            let seen = edit.pick(&real.views)?;
+            let grant = edit.pick(real.names.all())?;
             show_name(edit, &AckedGrant { key: "ghost", ..grant.clone() }, &[seen.node], Span::at(seen.at))
         }),
         Mutation::convicted("cp,ap", "one view has a member that never joined", |real, edit| {
-            let (seen, grant) = (edit.pick(&real.views)?, edit.pick(real.groups.all())?);
+            let seen = edit.pick(&real.views)?;
+            let grant = edit.pick(real.groups.all())?;
             set_member(edit, &AckedGrant { owner: "ghost", ..grant.clone() }, true, &[seen.node], Span::at(seen.at))
         }),
         Mutation::convicted("cp,ap", "a lookup has the right owner with another token", |real, edit| {

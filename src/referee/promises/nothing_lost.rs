@@ -26,13 +26,15 @@ pub const PROMISE: Promise = Promise {
 };
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
+    let sightings = Sightings::of(timeline);
+    let propagation = Propagation::of(timeline);
     let records = timeline.reports.iter().flat_map(|report| report.records);
     let losers = records.map(|record| (record.name.as_str(), record.loser.0.as_str())).collect();
     let reporters = timeline.reports.iter().map(|report| report.node).collect::<HashSet<_>>();
     let has_records = timeline.run.promises.records && timeline.core().iter().all(|node| reporters.contains(node));
     let losses = LossFinder { timeline, propagation: &propagation, losers, has_records };
-    let (mut judgement, mut unjudged) = (Judgement::default(), 0);
+    let mut judgement = Judgement::default();
+    let mut unjudged = 0;
     for entry in sightings.entries() {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         for grant in 0..entry.grants.len() {
@@ -62,7 +64,8 @@ struct LossFinder<'t> {
 impl LossFinder<'_> {
     /// Returns the grant's first loss, if it has one. None: no server had to show the grant.
     fn find(&self, knowledge: &Knowledge, grant: usize) -> Option<Option<Violation>> {
-        let (mut is_judged, mut first) = (false, None::<(Span, usize, KnownSince, usize)>);
+        let mut is_judged = false;
+        let mut first = None::<(Span, usize, KnownSince, usize)>;
         let mut excused: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (viewpoint, known) in knowledge.known(grant) {
             for (at, seen) in knowledge.seen_by(*viewpoint) {
@@ -87,8 +90,10 @@ impl LossFinder<'_> {
         }
         is_judged.then(|| {
             let (look, viewpoint, known, at) = first?;
-            let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(viewpoint, known));
-            let (seen, grant_text) = (&entry.sightings[at], entry.describe(grant));
+            let entry = knowledge.entry;
+            let (reason, from) = knowledge.reason(viewpoint, known);
+            let seen = &entry.sightings[at];
+            let grant_text = entry.describe(grant);
             let shown = entry.report(self.timeline, seen, look);
             let text = format!("{reason}, yet {shown}, when nothing can have ended {grant_text}");
             let mut calls: Vec<usize> =
@@ -246,9 +251,13 @@ pub mod tests {
         }),
         Mutation::harmless("cp,ap", "a restarted server shows nothing at first", |real, edit| {
             let kill = real.faults.felt().find(|fault| fault.kills())?;
-            let (node, started) = (*kill.nodes.first()?, kill.end?.to);
-            let (names, groups) = Default::default();
-            observe(edit, started + 1, View { node, names, groups, leader: None });
+            let node = *kill.nodes.first()?;
+            let started = kill.end?.to;
+            observe(
+                edit,
+                started + 1,
+                View { node, names: Default::default(), groups: Default::default(), leader: None },
+            );
             Some(String::new())
         }),
         Mutation::unknown("cp,ap", "nobody looks at a name after its grant", |real, edit| {

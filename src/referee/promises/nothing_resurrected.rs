@@ -31,8 +31,10 @@ struct Comeback {
 }
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
-    let (mut judgement, mut unjudged) = (Judgement::default(), 0);
+    let sightings = Sightings::of(timeline);
+    let propagation = Propagation::of(timeline);
+    let mut judgement = Judgement::default();
+    let mut unjudged = 0;
     for entry in sightings.entries() {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         let comebacks = comebacks(&knowledge);
@@ -57,7 +59,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// Returns the first comeback of each grant. A list has no tokens, so a member's comeback is that
 /// of its grant which ended last.
 fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
-    let (entry, mut first) = (knowledge.entry, BTreeMap::<usize, Comeback>::new());
+    let entry = knowledge.entry;
+    let mut first = BTreeMap::<usize, Comeback>::new();
     for (sighting, seen) in entry.sightings.iter().enumerate() {
         let Some(viewpoint) = seen.viewpoint else { continue };
         let candidates = knowledge.candidates(sighting);
@@ -86,13 +89,16 @@ fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
 /// Finds the answer that a call has ended the grant now, from a node that had seen it come and go.
 /// A grant whose lease has run out is exempt: it may be kept out of sight until it is collected.
 fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Option<Violation> {
-    let (entry, made) = (knowledge.entry, &knowledge.entry.grants[grant]);
+    let entry = knowledge.entry;
+    let made = &knowledge.entry.grants[grant];
     let target = EndTarget::Token(made.token.filter(|_| made.lease.is_none())?);
     entry.ends.iter().filter(|end| end.acked.is_some() && end.target == target).find_map(|end| {
         let viewpoint = knowledge.viewpoint_of(end).filter(|viewpoint| *viewpoint != CLUSTER)?;
-        let (known, gone) = (knowledge.known(grant).get(&viewpoint)?, knowledge.gone(grant).get(&viewpoint)?);
+        let known = knowledge.known(grant).get(&viewpoint)?;
+        let gone = knowledge.gone(grant).get(&viewpoint)?;
         (known.at.max(gone.at) < end.span.from).then(|| {
-            let ((reason, _), op) = (knowledge.reason(viewpoint, *gone), &timeline.ops[end.call]);
+            let (reason, _) = knowledge.reason(viewpoint, *gone);
+            let op = &timeline.ops[end.call];
             let again = format!("{} answered “{}” at {}", op.server(), op.describe(), seconds(end.span.to));
             let text = format!("{} ended twice: {reason}, and then {again}", entry.describe(grant));
             Violation::of_call(timeline, end.call, text, [made.call].into_iter().chain(knowledge.call_of(*gone)))
@@ -116,7 +122,8 @@ fn would_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
 }
 
 fn violation(timeline: &Timeline, knowledge: &Knowledge, grant: usize, comeback: &Comeback) -> Violation {
-    let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(comeback.viewpoint, comeback.gone));
+    let entry = knowledge.entry;
+    let (reason, from) = knowledge.reason(comeback.viewpoint, comeback.gone);
     let seen = &entry.sightings[comeback.sighting];
     let shown = entry.report(timeline, seen, comeback.look);
     let text = match comeback.gone.basis {
@@ -191,7 +198,8 @@ pub mod tests {
             },
         ),
         Mutation::convicted("cp,ap", "an unregister without a token ends nothing, long after a rival", |real, edit| {
-            let (node, at) = (edit.pick(never_killed(real))?, real.run_end() + 10 * SECOND);
+            let node = edit.pick(never_killed(real))?;
+            let at = real.run_end() + 10 * SECOND;
             let granted = |token: &str| RegisterResult::Granted { token: token.into() };
             edit.call(at, node, register("reused", "first", granted("999998")));
             edit.call(at + MS, node, unregister("reused", Some("999998"), EndResult::Now));
@@ -202,7 +210,8 @@ pub mod tests {
             Some("reused".into())
         }),
         Mutation::harmless("ap", "an unregister without a token ends a rival whose answer was lost", |real, edit| {
-            let (nodes, at) = (&real.run.header.nodes, real.run_end() + 10 * SECOND);
+            let nodes = &real.run.header.nodes;
+            let at = real.run_end() + 10 * SECOND;
             let rival = Operation::Register { name: "reused".into(), owner: "first".into(), lease: None, result: None };
             edit.call(at, nodes[0], rival);
             edit.events.last_mut()?.kind = EventKind::Info;
@@ -224,7 +233,8 @@ pub mod tests {
             "ap",
             "a server that never knew a name says that it had ended, another shows it",
             |real, edit| {
-                let (nodes, at) = (&real.run.header.nodes, real.run_end() + 10 * SECOND);
+                let nodes = &real.run.header.nodes;
+                let at = real.run_end() + 10 * SECOND;
                 edit.call(at, nodes[0], register("unknown", "first", RegisterResult::Granted { token: "9".into() }));
                 edit.call(at + MS, nodes[1], unregister("unknown", Some("9"), EndResult::Before));
                 let taken = RegisterResult::Taken { owner: "first".into(), token: "9".into() };

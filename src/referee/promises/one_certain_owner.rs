@@ -47,7 +47,8 @@ fn judge(timeline: &Timeline) -> Judgement {
             judgement.add(overlap.map(|(rival, both)| {
                 let proof = |grant: &AckedGrant| leases.get(grant.lease?)?.last_proof(both.from);
                 let calls = [grant.op, rival.op].into_iter().chain(proof(grant)).chain(proof(rival));
-                let (from, to) = (seconds(both.from), seconds(both.to));
+                let from = seconds(both.from);
+                let to = seconds(both.to);
                 let text = format!("{} and {} were both sure to own it from {from} to {to}", grant.owner, rival.owner);
                 Violation::new(name, text, both, calls)
             }));

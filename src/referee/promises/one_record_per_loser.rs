@@ -30,11 +30,13 @@ pub const PROMISE: Promise = Promise {
 type NameRecords<'t> = BTreeMap<&'t str, BTreeMap<&'t Conflict, Vec<NodeId>>>;
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
+    let sightings = Sightings::of(timeline);
+    let propagation = Propagation::of(timeline);
     let mut by_node = latest_records(&timeline.reports);
     by_node.retain(|node, _| timeline.in_core(*node));
     let reported_at = timeline.reports.iter().map(|report| report.at).min().unwrap_or(0);
-    let (mut records, notices) = (BTreeMap::<&str, NameRecords>::new(), loss_notices(timeline));
+    let mut records = BTreeMap::<&str, NameRecords>::new();
+    let notices = loss_notices(timeline);
     for (node, record) in by_node.iter().flat_map(|(node, records)| records.iter().map(move |record| (*node, *record)))
     {
         records
@@ -51,8 +53,11 @@ fn judge(timeline: &Timeline) -> Judgement {
     // A record may be on its way, unless the referee has waited for it.
     let last_change = timeline.ops.iter().filter(|op| op.changes()).map(|op| op.ended.unwrap_or(op.invoked)).max();
     let has_waited = propagation.settled(last_change.unwrap_or(0)) < reported_at;
-    let (mut judgement, mut spreading, mut ids) = (Judgement::default(), 0, BTreeMap::new());
-    let (no_records, no_entry) = (NameRecords::new(), EntryHistory::default());
+    let mut judgement = Judgement::default();
+    let mut spreading = 0;
+    let mut ids = BTreeMap::new();
+    let no_records = NameRecords::new();
+    let no_entry = EntryHistory::default();
     let entries = sightings.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
     for name in entries.map(|entry| entry.key).chain(records.keys().copied()).collect::<BTreeSet<_>>() {
         let entry = sightings.name(name).unwrap_or(&no_entry);
@@ -134,7 +139,8 @@ fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<
 
 /// Returns why a flawless run of this schedule may end without a record.
 fn no_occasion(timeline: &Timeline) -> Option<String> {
-    let (faults, nodes) = (&timeline.faults, &timeline.run.header.nodes);
+    let faults = &timeline.faults;
+    let nodes = &timeline.run.header.nodes;
     // In a ring or over a bridge, each node soon learns what every other one does.
     let parts = |fault: &&RecordedFault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS);
     let parted = faults.all.iter().filter(parts).map(|cut| cut.begin.from).max();
@@ -179,7 +185,8 @@ impl NameContest<'_> {
 
     /// Returns what is untrue in the record, if anything is.
     fn untruth(&self, record: &Conflict) -> Option<String> {
-        let (knowledge, grants) = (&self.knowledge, &self.knowledge.entry.grants);
+        let knowledge = &self.knowledge;
+        let grants = &self.knowledge.entry.grants;
         let (Some(loser), Some(winner)) = (self.grant(&record.loser), self.grant(&record.winner)) else {
             let (owner, token) = if self.grant(&record.loser).is_none() { &record.loser } else { &record.winner };
             return Some(format!("names a grant that no call can have made: {owner} (token {token})"));
@@ -211,7 +218,8 @@ impl NameContest<'_> {
 
     /// Returns the violation of a grant that has certainly lost, and has no record at the end.
     fn loss_without_record(&self, grant: usize, notices: &[LossNotice]) -> Option<Violation> {
-        let (entry, made) = (self.knowledge.entry, &self.knowledge.entry.grants[grant]);
+        let entry = self.knowledge.entry;
+        let made = &self.knowledge.entry.grants[grant];
         let token = made.token.filter(|token| !self.records.contains_key(token))?;
         let notice = notices.iter().find(|notice| notice.token == token && self.is_kept(notice.node, notice.at));
         let notified = notice.map(|&LossNotice { node, at, call, .. }| {
@@ -226,7 +234,8 @@ impl NameContest<'_> {
     /// Finds a sighting of a rival in the grant's place, after which the grant can only have been
     /// withdrawn. Returns the sighting in words, with its time and its call.
     fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<usize>)> {
-        let (knowledge, entry) = (&self.knowledge, self.knowledge.entry);
+        let knowledge = &self.knowledge;
+        let entry = self.knowledge.entry;
         let made = &entry.grants[grant];
         let sightings = knowledge.known(grant).iter().flat_map(|(viewpoint, known)| {
             knowledge
@@ -323,7 +332,8 @@ pub mod tests {
             change(edit, last, |_, records| records.iter_mut().for_each(|record| record.id = "same".into()))
         }),
         Mutation::convicted("ap", "two servers grant a name without a cut, and keep no record", |real, edit| {
-            let (nodes, at) = (&real.run.header.nodes, real.run_end() + SECOND / 2);
+            let nodes = &real.run.header.nodes;
+            let at = real.run_end() + SECOND / 2;
             let granted = |token: &str| RegisterResult::Granted { token: token.into() };
             edit.call(at, nodes[0], register("raced", "first", granted("8")));
             edit.call(at, nodes[1], register("raced", "second", granted("9")));

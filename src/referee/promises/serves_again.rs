@@ -40,10 +40,12 @@ fn judge(timeline: &Timeline) -> Judgement {
     };
     // By node, and by whether the calls write.
     let mut open: BTreeMap<(NodeId, bool), Outage> = BTreeMap::new();
-    let (mut called, mut found) = (BTreeSet::new(), BTreeMap::new());
+    let mut called = BTreeSet::new();
+    let mut found = BTreeMap::new();
     for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.ended.is_some()) {
         let Some(node) = op.node.filter(|_| op.writes() || op.operation.is_read()) else { continue };
-        let (id, span) = ((node, op.writes()), op.span());
+        let id = (node, op.writes());
+        let span = op.span();
         let is_calm = op.side == Some(Side::Whole) && timeline.faults.steady(span);
         called.extend(is_calm.then_some(node));
         let before = open.remove(&id).filter(|outage| timeline.faults.steady(Span { to: span.to, ..outage.span }));

@@ -22,14 +22,16 @@ pub const PROMISE: Promise = Promise {
 
 fn judge(timeline: &Timeline) -> Judgement {
     let leases = leased::all(timeline);
-    let (mut judgement, mut others) = (Judgement::default(), 0);
+    let mut judgement = Judgement::default();
+    let mut others = 0;
     // For each name, the latest grant under which a write was accepted.
     let mut latest: HashMap<&str, &AckedGrant> = HashMap::new();
     for event in &timeline.run.events {
         let Operation::GuardedWrite { name, owner, token, accepted, greatest } = &event.operation else { continue };
         let is_used = |grant: &&AckedGrant| grant.owner == owner && grant.token == token;
         let Some(grant) = timeline.names.of(name).iter().find(is_used) else { continue };
-        let (at, span) = (seconds(event.time), Span { from: grant.acked, to: event.time });
+        let at = seconds(event.time);
+        let span = Span { from: grant.acked, to: event.time };
         let is_later = |later: &&AckedGrant| later.fresh && later.owner != owner && grant.acked < later.invoked;
         let later = latest.get(name.as_str()).copied().filter(is_later);
         let is_sure =
@@ -66,7 +68,9 @@ pub mod tests {
     use crate::run::history::{Operation, Process};
 
     fn write(edit: &mut Edit, grant: &AckedGrant, at: u64, accepted: bool) -> Option<String> {
-        let (name, owner, token) = (grant.key.into(), grant.owner.into(), grant.token.into());
+        let name = grant.key.into();
+        let owner = grant.owner.into();
+        let token = grant.token.into();
         edit.add(at, Process::Resource, None, Operation::GuardedWrite { name, owner, token, accepted, greatest: None });
         Some(grant.key.into())
     }

@@ -45,7 +45,8 @@ fn judge(timeline: &Timeline) -> Judgement {
             let compares = |other: &&NewGrant| timeline.ops[other.call].span().to < asked || other.order == grant.order;
             let Some(other) = grants[..at].iter().filter(compares).max_by_key(|other| &other.order) else { continue };
             judgement.add((other.order >= grant.order).then(|| {
-                let (NewGrant { owner, token, .. }, asked) = (grant, seconds(asked));
+                let NewGrant { owner, token, .. } = grant;
+                let asked = seconds(asked);
                 let text = format!("{owner} got token {token} at {asked}, but {} had got {}", other.owner, other.token);
                 Violation::of_call(timeline, grant.call, text, [other.call])
             }));

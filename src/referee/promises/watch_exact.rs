@@ -68,7 +68,8 @@ struct Truth<'t> {
 }
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (watchers, mut judgement) = (watchers(timeline), Judgement::default());
+    let watchers = watchers(timeline);
+    let mut judgement = Judgement::default();
     let segments: Vec<Segment> = watchers.iter().flat_map(|log| segments(timeline, log, &mut judgement)).collect();
     let truth = Truth::of(timeline, &segments);
     for segment in &segments {
@@ -89,7 +90,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// Counts the streams that continued an earlier one, and those that said `resync` although their
 /// node had never lost its history. A node that always says so would owe nothing.
 fn resumptions(timeline: &Timeline, watchers: &[WatcherLog]) -> (usize, usize) {
-    let (mut continued, mut resyncs) = (0, 0);
+    let mut continued = 0;
+    let mut resyncs = 0;
     for pair in watchers.iter().flat_map(|watcher| watcher.events.windows(2)) {
         match (pair[0].event, pair[1].event) {
             (_, WatcherEvent::Resync) if was_killed(timeline, pair[1].node, Span { from: 0, to: pair[1].at }) => {}
@@ -112,17 +114,21 @@ fn segments<'t>(timeline: &Timeline, watcher: &'t WatcherLog<'t>, judgement: &mu
     for received in &watcher.events {
         let at = received.at;
         if let WatcherEvent::State { revision: Some(from), entries } = received.event {
-            let (from, state, events) = (*from, entries.as_slice(), Vec::new());
+            let from = *from;
+            let state = entries.as_slice();
+            let events = Vec::new();
             all.push(Segment { watcher, began: at, from, state, events, position: from, until: at, caught_up: None });
         }
         let Some(segment) = all.last_mut() else { continue };
         match received.event {
             WatcherEvent::Change { revision: Some(revision), changes } if *revision > segment.position => {
                 segment.events.push((at, *revision, changes));
-                (segment.position, segment.until) = (*revision, at);
+                segment.position = *revision;
+                segment.until = at;
             }
             WatcherEvent::Change { revision, changes } => {
-                let (revision, position) = (revision.unwrap_or(0), segment.position);
+                let revision = revision.unwrap_or(0);
+                let position = segment.position;
                 for change in changes {
                     let got = format!("{watcher} got {} as revision {revision} at {}", describe(change), seconds(at));
                     let text = format!("{got}, when it had been told of everything up to {position}");
@@ -136,12 +142,14 @@ fn segments<'t>(timeline: &Timeline, watcher: &'t WatcherLog<'t>, judgement: &mu
                 }
             }
             WatcherEvent::Progress { revision: Some(revision) } if *revision > segment.position => {
-                (segment.position, segment.until) = (*revision, at);
+                segment.position = *revision;
+                segment.until = at;
             }
             WatcherEvent::CaughtUp => {
                 let quiet = Span { from: at.saturating_sub(ns(QUIET)), to: at };
                 if !timeline.stalls.touch(quiet) {
-                    (segment.caught_up, segment.until) = (Some(quiet.from), at);
+                    segment.caught_up = Some(quiet.from);
+                    segment.until = at;
                 }
             }
             _ => {}
@@ -177,7 +185,8 @@ impl Revisions {
 
 impl<'t> Truth<'t> {
     fn of(timeline: &'t Timeline<'t>, segments: &[Segment<'t>]) -> Self {
-        let (mut grants, mut ends) = (Vec::new(), Vec::new());
+        let mut grants = Vec::new();
+        let mut ends = Vec::new();
         for (index, of_group) in [(&timeline.names, false), (&timeline.groups, true)] {
             for grant in index.all().filter(|grant| grant.fresh) {
                 let slot = WatchedSlot { key: grant.key, member: of_group.then_some(grant.owner) };
@@ -194,7 +203,8 @@ impl<'t> Truth<'t> {
             }
         }
         ends.sort_by_key(|(_, end)| (end.token().is_none(), end.acked));
-        let (horizons, mut over) = (Horizons::of(timeline), HashMap::new());
+        let horizons = Horizons::of(timeline);
+        let mut over = HashMap::new();
         for lease in leased::all(timeline).values() {
             let revoked = lease.history.revoked.and_then(|revoked| Some(revoked.acked?.1));
             let answered = revoked.into_iter().chain(lease.history.reported_ended.map(|ended| ended.time)).min();
@@ -203,7 +213,8 @@ impl<'t> Truth<'t> {
                 over.extend(seen.chain(answered).min().map(|at| ((leased.grant.key, leased.grant.token), at)));
             }
         }
-        let (mut reported, mut ended) = (BTreeMap::<u64, Vec<(&WatchedChange, u64)>>::new(), HashMap::new());
+        let mut reported = BTreeMap::<u64, Vec<(&WatchedChange, u64)>>::new();
+        let mut ended = HashMap::new();
         for segment in segments {
             for (_, revision, changes) in &segment.events {
                 let known = reported.entry(*revision).or_default();
@@ -222,7 +233,8 @@ impl<'t> Truth<'t> {
 
     /// Returns whether the calls leave room for this end at that revision and time.
     fn explains_end(&self, change: &WatchedChange, revision: u64, at: u64) -> bool {
-        let (timeline, slot) = (self.timeline, WatchedSlot::of(change));
+        let timeline = self.timeline;
+        let slot = WatchedSlot::of(change);
         let lease = change.lease.as_deref().and_then(|id| timeline.leases.get(id));
         let has_revision = |sent: u64, acked: Option<u64>| {
             let greatest = acked.map_or(u64::MAX, |acked| self.revisions.greatest(acked));
@@ -262,7 +274,8 @@ impl<'t> SegmentCheck<'t, '_> {
     /// Adds a violation about a grant. `text` follows the watcher's name.
     fn convict(&mut self, slot: WatchedSlot<'t>, token: &'t str, span: Span, text: String) {
         if self.convicted.insert((slot.key, token)) {
-            let (text, calls) = (format!("{} {text}", self.segment.watcher), slot.calls(self.truth.timeline, token));
+            let text = format!("{} {text}", self.segment.watcher);
+            let calls = slot.calls(self.truth.timeline, token);
             self.judgement.violations.push(Violation::new(slot.key, text, span, calls));
         }
     }
@@ -282,8 +295,10 @@ impl<'t> SegmentCheck<'t, '_> {
 
     /// Checks that the state has the grants of its revision, and no others.
     fn state(&mut self) {
-        let (truth, segment) = (self.truth, self.segment);
-        let (timeline, span) = (truth.timeline, Span::at(segment.began));
+        let truth = self.truth;
+        let segment = self.segment;
+        let timeline = truth.timeline;
+        let span = Span::at(segment.began);
         let got = format!("got a state of revision {} at {}", segment.from, seconds(segment.began));
         self.judgement.cases += segment.state.len();
         for entry in segment.state {
@@ -328,7 +343,8 @@ impl<'t> SegmentCheck<'t, '_> {
 
     /// Applies the events, and checks that each of them can have happened. Returns what is left.
     fn replay(&mut self) -> BTreeMap<WatchedSlot<'t>, &'t WatchedChange> {
-        let (truth, segment) = (self.truth, self.segment);
+        let truth = self.truth;
+        let segment = self.segment;
         let mut standing: BTreeMap<_, _> = segment.state.iter().map(|entry| (WatchedSlot::of(entry), entry)).collect();
         for &(at, revision, changes) in &segment.events {
             self.judgement.cases += changes.len();
@@ -376,7 +392,8 @@ impl<'t> SegmentCheck<'t, '_> {
 
     /// Checks that each change has come which is known to lie within the segment.
     fn owed(&mut self, standing: &BTreeMap<WatchedSlot<'t>, &'t WatchedChange>) {
-        let (truth, segment) = (self.truth, self.segment);
+        let truth = self.truth;
+        let segment = self.segment;
         let event = |revision: u64| {
             let at = segment.events.binary_search_by_key(&revision, |(_, revision, _)| *revision);
             at.map_or(&[][..], |at| segment.events[at].2)

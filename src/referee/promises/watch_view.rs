@@ -42,8 +42,11 @@ struct WatcherCheck<'t> {
 }
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let (grants, watchers) = (fresh_grants(timeline), watchers(timeline));
-    let (mut judgement, mut open, mut resumed) = (Judgement::default(), 0, 0);
+    let grants = fresh_grants(timeline);
+    let watchers = watchers(timeline);
+    let mut judgement = Judgement::default();
+    let mut open = 0;
+    let mut resumed = 0;
     for watcher in &watchers {
         let mut check = WatcherCheck { timeline, grants: &grants, watcher, entries: None, convicted: HashSet::new() };
         for stream in watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. })) {
@@ -82,7 +85,9 @@ fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
 impl<'t> WatcherCheck<'t> {
     /// Applies one stream, and compares its node's views. Returns how many of them came too late.
     fn stream(&mut self, stream: &[ReceivedEvent<'t>], judgement: &mut Judgement) -> usize {
-        let (node, begin, end) = (stream[0].node, stream[0].at, stream[stream.len() - 1].at);
+        let node = stream[0].node;
+        let begin = stream[0].at;
+        let end = stream[stream.len() - 1].at;
         // A machine that loses its power closes nothing, so a stream can outlast its process.
         let kills = self.timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(&node));
         let end = kills.map(|fault| fault.felt(end).from).filter(|killed| *killed > begin).fold(end, u64::min);
@@ -97,7 +102,8 @@ impl<'t> WatcherCheck<'t> {
         };
         let from = stream.iter().find(begins).map_or(u64::MAX, |first| first.at);
         let views = self.timeline.views_from(from).take_while(|seen| seen.at < end).filter(|seen| seen.node == node);
-        let (mut rest, mut open) = (stream, 0);
+        let mut rest = stream;
+        let mut open = 0;
         for seen in views {
             let (earlier, later) = rest.split_at(rest.partition_point(|received| received.at <= seen.from));
             earlier.iter().for_each(|received| self.apply(received, judgement));
@@ -150,7 +156,8 @@ impl<'t> WatcherCheck<'t> {
     /// Returns why the change cannot be an end, as a clause. A false end and a new beginning can
     /// both fall between two views.
     fn false_end(&self, received: &ReceivedEvent, change: &WatchedChange) -> Option<&'static str> {
-        let (timeline, slot) = (self.timeline, WatchedSlot::of(change));
+        let timeline = self.timeline;
+        let slot = WatchedSlot::of(change);
         let grant = self.grants.get(&(slot.key, change.token.as_str())).filter(|_| change.kind == ChangeKind::Ended)?;
         let next = timeline.views_from(received.at).find(|seen| seen.node == received.node)?.view;
         // A view has no tokens of members, so it may show a later join.
@@ -209,7 +216,10 @@ impl<'t> WatcherCheck<'t> {
             (Some((owner, token)), None) => format!("{owner} (token {token})"),
             (None, None) => "no owner".to_owned(),
         });
-        let (node, at, watcher, until) = (seen.node, seconds(seen.at), self.watcher, seconds(span.to));
+        let node = seen.node;
+        let at = seconds(seen.at);
+        let watcher = self.watcher;
+        let until = seconds(span.to);
         let text = format!(
             "server {node} showed {shown} at {at}, but its {watcher} had {had}, and no event said so by {until}"
         );

@@ -91,7 +91,8 @@ pub(super) fn of(
 
 /// Returns the positions of each invocation and its completion, by the index of the invocation.
 fn ends(events: &[HistoryEvent]) -> HashMap<u64, (usize, Option<usize>)> {
-    let (mut ends, mut open) = (HashMap::new(), HashMap::new());
+    let mut ends = HashMap::new();
+    let mut open = HashMap::new();
     for (at, event) in events.iter().enumerate() {
         let Process::Client(process) = event.process else { continue };
         if event.kind == EventKind::Invoke {

@@ -125,7 +125,8 @@ fn count_records(timeline: &Timeline) -> Option<RecordCount> {
 /// Judges every promise of a run, and measures it.
 pub fn analyse(run: &FinishedRun) -> Findings {
     let timeline = Timeline::of(run);
-    let (promises, doubts) = (promises::judge_all(&timeline), coverage::doubts(&timeline));
+    let promises = promises::judge_all(&timeline);
+    let doubts = coverage::doubts(&timeline);
     let worst = promises.iter().filter(|promise| promise.counts()).map(|promise| promise.verdict).max();
     let at_best = if doubts.is_empty() { Verdict::Holds } else { Verdict::Unknown };
     let faults = timeline.faults.all.iter().map(|fault| FaultFound {

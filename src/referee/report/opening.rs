@@ -198,7 +198,9 @@ fn outages(found: &Findings) -> Option<String> {
 
 fn answers(found: &Findings) -> String {
     let of = |period| found.availability.of(period);
-    let (small, large, not_counted) = (of(Period::SmallSide), of(Period::LargeSide), of(Period::NotCounted).calls);
+    let small = of(Period::SmallSide);
+    let large = of(Period::LargeSide);
+    let not_counted = of(Period::NotCounted).calls;
     let all = found.availability.periods.values().map(|counts| counts.calls.all() - counts.calls.answered);
     let excused = not_counted.all() - not_counted.answered;
     let dropped = found.availability.dropped;

@@ -273,7 +273,8 @@ fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -
         let failed: Vec<_> = between.filter(|op| op.acked().is_none() && availability::counts(timeline, op)).collect();
         let mut count = OutcomeCount::default();
         failed.iter().for_each(|op| count.add(op));
-        let (first, last) = (failed.first()?.invoked, failed.iter().map(|op| op.span().to).max()?);
+        let first = failed.first()?.invoked;
+        let last = failed.iter().map(|op| op.span().to).max()?;
         // A single call may have been lost.
         (failed.len() >= UNANSWERED).then(|| Silence {
             from: ms(first),

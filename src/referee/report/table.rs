@@ -30,7 +30,8 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
     if let Some(advice) = advice(judged) {
         lines.extend([wrap(advice, text_width), String::new()]);
     }
-    let (rows, systems) = (figures::rows(judged, figures::FIRST), judged.findings.len());
+    let rows = figures::rows(judged, figures::FIRST);
+    let systems = judged.findings.len();
     let tables = systems.div_ceil(usize::from((width / COLUMN_MIN).max(2) - 1));
     for nth in 0..tables {
         let columns = (nth * systems).div_ceil(tables)..((nth + 1) * systems).div_ceil(tables);
@@ -138,7 +139,8 @@ fn wrap(text: &str, width: usize) -> String {
     let text = [" s.", " s,", " ms"]
         .iter()
         .fold(text.to_owned(), |text, unit| text.replace(unit, &unit.replace(' ', "\u{a0}")));
-    let (mut lines, mut column) = (String::new(), 0);
+    let mut lines = String::new();
+    let mut column = 0;
     for word in text.split(' ') {
         let length = word.chars().count();
         if column > 0 && column + 1 + length > width {

@@ -80,7 +80,8 @@ impl LeaseHistory {
         let end = self.revoked.map_or(u64::MAX, |revoked| revoked.invoked);
         let mut stretches: Vec<(u64, u64)> = Vec::new();
         for proof in &self.proofs {
-            let (from, to) = (proof.acked, (proof.sent + self.ttl_ns).min(end));
+            let from = proof.acked;
+            let to = (proof.sent + self.ttl_ns).min(end);
             match stretches.last_mut() {
                 _ if from >= to => {}
                 Some(last) if from <= last.1 => last.1 = last.1.max(to),
@@ -124,7 +125,8 @@ fn record_invocation<'a>(leases: &mut LeaseHistories<'a>, at: usize, event: &'a 
 }
 
 fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent], invoked_at: usize, at: usize) {
-    let (asked, answer) = (&events[invoked_at], &events[at]);
+    let asked = &events[invoked_at];
+    let answer = &events[at];
     let is_certain = answer.kind != EventKind::Info;
     match &answer.operation {
         Operation::CreateLease { lease, result, .. } if answer.kind == EventKind::Ok => {

@@ -70,8 +70,14 @@ pub struct WatchedChange {
 impl WatchedChange {
     /// Creates a change that is about no name and no group.
     pub fn of_kind(kind: ChangeKind) -> Self {
-        let (key, owner, token) = Default::default();
-        Self { kind, key, of_group: false, owner, token, lease: None }
+        Self {
+            kind,
+            key: Default::default(),
+            of_group: false,
+            owner: Default::default(),
+            token: Default::default(),
+            lease: None,
+        }
     }
 }
 

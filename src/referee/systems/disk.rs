@@ -157,7 +157,8 @@ impl NodeDisk {
         let path = self.mount_point.join(FILLER);
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
         // Reserved, not written: writing would take as long as on the disk below.
-        let (mut reserved, mut piece) = (0, self.size);
+        let mut reserved = 0;
+        let mut piece = self.size;
         while piece >= BLOCK {
             match fallocate(&file, FallocateFlags::empty(), reserved, piece) {
                 Ok(()) => reserved += piece,

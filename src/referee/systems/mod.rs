@@ -76,7 +76,8 @@ pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn
         return Ok(system);
     }
     if let Some((name, mode, setting)) = OURS.into_iter().find(|(known, ..)| *known == name) {
-        let (name, environment) = (name.to_owned(), environment.for_system(name));
+        let environment = environment.for_system(name);
+        let name = name.to_owned();
         return Ok(Box::new(Quorate { name, mode, setting, flags: Vec::new(), environment }));
     }
     if let Some(model) = teaching::MODELS.iter().find(|model| model.name == name) {

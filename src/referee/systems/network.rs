@@ -111,7 +111,9 @@ impl Network {
     pub async fn set(&self, links: &BrokenLinks) -> anyhow::Result<()> {
         let mut tasks = JoinSet::new();
         for (node, namespace) in &self.namespaces {
-            let (node, namespace, rules) = (*node, namespace.clone(), filter_rules(*node, links));
+            let node = *node;
+            let namespace = namespace.clone();
+            let rules = filter_rules(node, links);
             tasks.spawn_blocking(move || {
                 let mut nft = Command::new("nft");
                 nft.args(["-f", "-"]);
@@ -181,7 +183,8 @@ struct ProbeResult {
 }
 
 async fn probe(local: ProbeSockets, remote: ProbeSockets, deadline: tokio::time::Instant) -> io::Result<ProbeResult> {
-    let (udp, tcp) = (remote.udp.local_addr()?, remote.listener.local_addr()?);
+    let udp = remote.udp.local_addr()?;
+    let tcp = remote.listener.local_addr()?;
     let own: SocketAddr = (local.addr, 0).into();
     let connect = async {
         local.caller.bind(own).ok()?;
@@ -255,7 +258,8 @@ mod tests {
 
     #[test]
     fn the_receiver_drops_the_packets_of_a_cut_link_and_of_no_other() {
-        let (cut, loss) = ([(1, 2), (3, 2), (2, 1)].into(), [((1, 3), 20)].into());
+        let cut = [(1, 2), (3, 2), (2, 1)].into();
+        let loss = [((1, 3), 20)].into();
         let links = BrokenLinks { cut, loss, ..BrokenLinks::default() };
         let drops = |node| filter_rules(node, &links).lines().filter(|line| line.ends_with("drop")).count();
         assert_eq!([1, 2, 3, 4].map(drops), [1, 2, 1, 0]);

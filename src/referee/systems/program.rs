@@ -89,7 +89,8 @@ impl Program {
             }
             prepare(command);
         })?;
-        let (mut tasks, (input, mut lines)) = (JoinSet::new(), mpsc::unbounded_channel::<(String, _)>());
+        let mut tasks = JoinSet::new();
+        let (input, mut lines) = mpsc::unbounded_channel::<(String, _)>();
         if let Some(handler) = handler {
             let (stdin, stdout) = self.process.take_pipes().context("it has no pipes")?;
             let mut stdin = pipe::Sender::from_owned_fd(stdin.into())?;

@@ -164,7 +164,9 @@ impl<E> Feed<E> {
     /// Returns an empty history that also limits the total weight of its events. The last event is
     /// kept whatever its weight.
     pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
-        let (events, len_max, age) = (VecDeque::new(), len_max.max(1), HistoryAge::default());
+        let events = VecDeque::new();
+        let len_max = len_max.max(1);
+        let age = HistoryAge::default();
         let ring = Ring {
             events,
             first: next,
@@ -237,7 +239,9 @@ impl<E> Feed<E> {
         ring.events.clear();
         // The new state shares nothing with the copies that watches hold.
         ring.appended += u64::from(u32::MAX);
-        (ring.first, ring.began, ring.weight) = (next, next, 0);
+        ring.first = next;
+        ring.began = next;
+        ring.weight = 0;
         drop(ring);
         let mut readers = self.readers();
         readers.published = next;

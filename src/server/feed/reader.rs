@@ -95,7 +95,8 @@ impl Reader {
             return;
         }
         let readers = self.feed.readers();
-        (self.next, self.end) = (next, next);
+        self.next = next;
+        self.end = next;
         // The filter was not checked against events that were published before.
         if next < readers.published {
             self.mark.wants(next, 1);

@@ -55,7 +55,8 @@ impl ConnectionTask {
             match timeout(DIAL_TIMEOUT, self.links.dial(self.peer, &self.addr, purpose)).await {
                 Ok(Ok(link)) => {
                     pause = REDIAL_FIRST;
-                    let (runtime, peer) = (Arc::clone(&self.runtime), self.peer);
+                    let runtime = Arc::clone(&self.runtime);
+                    let peer = self.peer;
                     tokio::select! {
                         () = self.serve(link) => {}
                         () = until_stuck(&runtime, peer) => tracing::debug!(peer, "a connection is stuck"),

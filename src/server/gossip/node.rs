@@ -105,7 +105,9 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     // The policy that handshakes compare is the one that grants are ranked by.
     let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;
     let wall_ms = config.world.clock.wall_ms();
-    let (disk, directory, node) = (config.world.disk.clone(), config.data_dir.join("ap"), config.node);
+    let disk = config.world.disk.clone();
+    let directory = config.data_dir.join("ap");
+    let node = config.node;
     let opened = config.world.spawn_blocking(move || ClockMark::open(&*disk, &directory, node, identity.run, wall_ms));
     let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
     let mut peers = config.peers.clone();

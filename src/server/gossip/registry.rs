@@ -111,7 +111,8 @@ impl Registry for GossipRegistry {
         if let Consistency::Quorum(nodes @ 2..) = call.consistency {
             self.catch_up(nodes - 1, call.deadline).await?;
         }
-        let (core, now) = (self.runtime.view(), self.runtime.now());
+        let core = self.runtime.view();
+        let now = self.runtime.now();
         Ok(self.reply(&core, now, core.query(&query, call.include_hidden, now)))
     }
 
@@ -242,7 +243,8 @@ impl GossipRegistry {
     async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
         let no_quorum = || QueryFailure(FailureReason::NoQuorum);
         let mut question = self.runtime.quorum_reads.ask();
-        let (mut theirs, mut missing) = (VersionVector::default(), others);
+        let mut theirs = VersionVector::default();
+        let mut missing = others;
         // A question is lost with a connection, on a link that was just cut, or at a starting peer.
         while missing > 0 {
             if self.runtime.view().contacts().peers_in_reach().len() < others || Instant::now() + MARGIN >= deadline {

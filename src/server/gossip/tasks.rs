@@ -54,12 +54,15 @@ fn open_connections(runtime: &Arc<GossipRuntime>, peer: NodeId, addr: &str, link
     let mut tasks = Vec::new();
     let mut open = |channel| {
         let (sender, queue) = send_queue();
-        let (runtime, links, addr) = (Arc::clone(runtime), links.clone(), addr.to_owned());
+        let runtime = Arc::clone(runtime);
+        let links = links.clone();
+        let addr = addr.to_owned();
         let task = ConnectionTask { runtime, links, peer, addr, channel, queue, has_dialled: has_dialled.subscribe() };
         tasks.push(tokio::spawn(task.run()).abort_handle());
         sender
     };
-    let (operations, sync) = (open(Channel::Operations), open(Channel::Sync));
+    let operations = open(Channel::Operations);
+    let sync = open(Channel::Sync);
     PeerConnections { addr: addr.to_owned(), operations, sync, has_dialled, tasks }
 }
 

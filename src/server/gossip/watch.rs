@@ -83,7 +83,8 @@ pub fn begin(runtime: &Arc<GossipRuntime>, request: WatchRequest) -> Result<Goss
     watch.report_certainty(watch.events.next());
     match request.from {
         WatchFrom::Now if request.initial => {
-            (watch.stage, watch.scan) = (Stage::Scanning, Some(EntryScan::new(&watch.filter)));
+            watch.stage = Stage::Scanning;
+            watch.scan = Some(EntryScan::new(&watch.filter));
         }
         // A watcher without a position would miss what comes before it can resume.
         WatchFrom::Now => watch.push(WatchEvent::Progress { quorum: None }, Some(present.next)),

@@ -98,7 +98,8 @@ async fn usage(request: &HttpRequest<'_>) -> HandlerResult {
 async fn conflicts(request: &HttpRequest<'_>) -> HandlerResult {
     let mut params = request.params()?;
     params.deadline()?;
-    let (limit, after) = (params.limit()?, params.parsed(&AFTER, str::parse::<RecordId>)?);
+    let limit = params.limit()?;
+    let after = params.parsed(&AFTER, str::parse::<RecordId>)?;
     // One more than the limit shows whether there is a next page.
     let mut records = match request.service().conflicts(request.caller, after, limit + 1)? {
         Ok(records) => records,

@@ -104,13 +104,15 @@ fn parse_node(text: &str, this_node: NodeId) -> Result<NodeId, &'static str> {
 
 async fn membership(request: &HttpRequest<'_>) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    let (group, member) = (request.segment(&GROUP)?, request.segment(&MEMBER)?);
+    let group = request.segment(&GROUP)?;
+    let member = request.segment(&MEMBER)?;
     request.query(Query::Membership { group, member, token: params.token()? }, &options).await
 }
 
 async fn join(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, _, sent) = request.read_command(body).await?;
-    let (group, member) = (request.segment(&GROUP)?, request.segment(&MEMBER)?);
+    let group = request.segment(&GROUP)?;
+    let member = request.segment(&MEMBER)?;
     let join = parse_optional_json::<JoinBody>(&sent)?;
     let ttl_ms = join.ttl_ms;
     request.put_entry(join.action(group, member)?, ttl_ms, options).await
@@ -118,7 +120,8 @@ async fn join(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
 
 async fn leave(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, mut params, _) = request.read_command(body).await?;
-    let (group, member) = (request.segment(&GROUP)?, request.segment(&MEMBER)?);
+    let group = request.segment(&GROUP)?;
+    let member = request.segment(&MEMBER)?;
     request.execute(Action::Leave { group, member, token: params.token()? }, options).await
 }
 
@@ -145,7 +148,8 @@ async fn all_targets(
 ) -> Result<Result<Reply<PrometheusTargets>, QueryFailure>, Forbidden> {
     let permit = Permit::new(&request.context.limits, request.caller);
     let mut targets = PrometheusTargets::new(group.clone());
-    let (mut first, mut after) = (None, None);
+    let mut first = None;
+    let mut after = None;
     loop {
         let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
         let query = Query::Members { group: group.clone(), page, node: None };
@@ -167,6 +171,7 @@ async fn all_targets(
         if next.is_none() {
             return Ok(Ok(Reply { value: targets, revision, provenance }));
         }
-        (first, after) = (Some((revision, provenance)), next);
+        first = Some((revision, provenance));
+        after = next;
     }
 }

@@ -45,7 +45,8 @@ pub fn routes() -> Vec<Route> {
 
 async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
     let mut params = request.params()?;
-    let (deadline, mode) = (params.deadline()?, params.parsed(&MODE, str::parse::<Mode>)?);
+    let deadline = params.deadline()?;
+    let mode = params.parsed(&MODE, str::parse::<Mode>)?;
     let service = request.service();
     let not_ready = |why: String| Err(Rejection { code: Code::Starting, detail: why.into() });
     if let Some(why) = service.suspension() {

@@ -148,7 +148,8 @@ async fn keep_alive(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
     let required = params.token()?;
     let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
     tokens.extend(required);
-    let (leases, seen) = (vec![request.segment(&LEASE)?], parse_list("seen", &seen, str::parse)?);
+    let leases = vec![request.segment(&LEASE)?];
+    let seen = parse_list("seen", &seen, str::parse)?;
     renew_one(request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
         match required.is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token)) {
             // Without an outcome: the keep-alive itself was applied.

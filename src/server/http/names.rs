@@ -100,7 +100,8 @@ async fn whereis(request: &HttpRequest<'_>) -> HandlerResult {
 
 async fn register(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, mut params, sent) = request.read_conditional_command(body).await?;
-    let (name, condition) = (request.segment(&NAME)?, condition(request, &mut params)?);
+    let name = request.segment(&NAME)?;
+    let condition = condition(request, &mut params)?;
     let registration = parse_json::<RegisterBody>(&sent)?;
     let ttl_ms = registration.ttl_ms;
     request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
@@ -113,7 +114,9 @@ async fn unregister(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
 
 /// Reads the condition of a registration. Errors name the parameters and headers as HTTP has them.
 fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Rejection> {
-    let (takeover, token, tag) = (params.flag(&TAKEOVER)?, params.take(&IF_TOKEN), request.header(&IF_MATCH)?);
+    let takeover = params.flag(&TAKEOVER)?;
+    let token = params.take(&IF_TOKEN);
+    let tag = request.header(&IF_MATCH)?;
     let token = token.as_deref();
     let if_match = tag.map(parse_entity_tag).transpose()?;
     let fields = ConditionFields { takeover, token, if_match, if_none_match: request.header(&IF_NONE_MATCH)? };

@@ -48,7 +48,9 @@ pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
 
 /// Returns the text of the document for the routes that each mode has, and those of the node.
 pub(super) fn describe(of_modes: &[Route], of_node: &[Route]) -> Bytes {
-    let (mut paths, mut schemas, mut ids) = (Paths::new(), Vec::new(), BTreeSet::new());
+    let mut paths = Paths::new();
+    let mut schemas = Vec::new();
+    let mut ids = BTreeSet::new();
     for (routes, has_mode) in [(of_modes, true), (of_node, false)] {
         for route in routes {
             assert!(ids.insert(&route.operation.operation_id), "{} has an id of its own", route.path);

@@ -25,7 +25,8 @@ pub struct LivePage {
 impl LivePage {
     /// Builds the page. `control` is the address at which `quorate dev` kills and starts its nodes.
     pub fn new(control: Option<SocketAddr>) -> Self {
-        let (style, script) = (live_page::STYLES.concat(), live_page::script());
+        let style = live_page::STYLES.concat();
+        let script = live_page::script();
         let hash = |text: &str| BASE64.encode(digest(&SHA256, text.as_bytes()).as_ref());
         // The nodes of a local cluster share an address, and this node may not know all of them
         // yet.
@@ -67,7 +68,8 @@ pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
 /// Returns a node's address in the form of a policy, which knows no IPv6 addresses.
 fn source(url: &str) -> Option<String> {
     let url = url.parse::<Uri>().ok()?;
-    let (scheme, authority) = (url.scheme_str()?, url.authority()?);
+    let scheme = url.scheme_str()?;
+    let authority = url.authority()?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-.:".contains(c);
     Some(if authority.as_str().chars().all(is_plain) {
         format!("{scheme}://{authority}")

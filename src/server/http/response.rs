@@ -201,7 +201,8 @@ impl HttpRequest<'_> {
         let events: Pin<Box<dyn Stream<Item = Bytes> + Send>> = Box::pin(events);
         let state = (permit, events, handle.probe.clone(), HEARTBEAT);
         let chunks = stream::unfold(state, |(mut permit, mut events, probe, silence)| async move {
-            let (comment, longer) = (Bytes::from_static(COMMENT), HEARTBEAT.min(silence * 2));
+            let comment = Bytes::from_static(COMMENT);
+            let longer = HEARTBEAT.min(silence * 2);
             let (chunk, silence) = tokio::select! {
                 biased;
                 () = permit.ended() => return None,
@@ -348,7 +349,8 @@ impl HttpRequest<'_> {
             Some(certainty) => code.status(certainty),
             None => code.query_status(),
         };
-        let (mut leader, mut applied) = (None, None);
+        let mut leader = None;
+        let mut applied = None;
         match reason {
             FailureReason::NotLeader { leader: known } => leader = *known,
             FailureReason::Behind { applied: reached } => applied = Some(reached),

@@ -59,7 +59,9 @@ pub(super) struct Route {
 
 impl Route {
     pub fn new(method: Method, path: &'static str, handler: Handler) -> Self {
-        let (params, schemas, problems) = (Vec::new(), Vec::new(), Vec::new());
+        let params = Vec::new();
+        let schemas = Vec::new();
+        let problems = Vec::new();
         Self { method, path, params, handler, operation: Operation::new(), schemas, problems, may_be_unknown: false }
     }
 

@@ -81,7 +81,8 @@ pub async fn serve_with(
     api: impl Into<ApiSlot>,
     shutdown: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let (mut listener, api) = (listener.into(), api.into());
+    let mut listener = listener.into();
+    let api = api.into();
     let options = Arc::new(options);
     let (stop, stopping) = watch::channel(false);
     let mut connections = JoinSet::new();

@@ -83,7 +83,8 @@ async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
 }
 
 fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest, Rejection> {
-    let (after, initial) = (params.position(&AFTER)?, params.flag(&INITIAL)?);
+    let after = params.position(&AFTER)?;
+    let initial = params.flag(&INITIAL)?;
     let filter = Filter {
         names: readable(params.take_all(&NAMES), request.caller)?,
         name_prefixes: params.take_all(&NAME_PREFIXES),

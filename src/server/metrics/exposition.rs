@@ -85,8 +85,8 @@ impl Scrape {
         let refused = peers().map(|node| ([("peer", node.id)], node.refused.is_some()));
         page.gauges("quorate_peer_refused", "1 while this node and a peer refuse to speak to each other", refused)?;
         let rejected = &status.rejected;
-        let (name, help) =
-            ("quorate_peer_connections_rejected", "Connections to the peer port that came from no known node");
+        let name = "quorate_peer_connections_rejected";
+        let help = "Connections to the peer port that came from no known node";
         page.counter(name, help, rejected.connections)
     }
 

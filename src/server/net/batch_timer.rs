@@ -26,7 +26,8 @@ impl BatchTimer {
             return due_ms.max(now_ms);
         }
         if now_ms >= self.counted_from_ms + self.interval_ms {
-            (self.counted_from_ms, self.calls) = (now_ms, 0);
+            self.counted_from_ms = now_ms;
+            self.calls = 0;
         }
         self.calls += 1;
         if self.calls > SINGLE_CALLS_MAX {
@@ -38,7 +39,8 @@ impl BatchTimer {
     /// Notes that a batch of `count` calls has gone on.
     pub fn end_batch(&mut self, count: usize, now_ms: u64) {
         if self.batch_due_ms.is_some() {
-            (self.counted_from_ms, self.calls) = (now_ms, 0);
+            self.counted_from_ms = now_ms;
+            self.calls = 0;
             // A caller that makes one call after the other must not wait for a batch of one.
             self.batch_due_ms = (count > 1).then_some(now_ms + self.interval_ms);
         }
@@ -53,7 +55,8 @@ mod tests {
     /// `period_ms`, and the longest wait of a call.
     fn independent_callers(callers: u64, period_ms: u64) -> (usize, u64) {
         let mut timer = BatchTimer::new(50);
-        let (mut batches, mut longest_ms) = (0, 0);
+        let mut batches = 0;
+        let mut longest_ms = 0;
         let mut waiting: Vec<(u64, u64)> = Vec::new();
         for now in 0..60_000 {
             if (now * callers).is_multiple_of(period_ms) {
@@ -80,7 +83,8 @@ mod tests {
     #[test]
     fn a_caller_that_makes_one_call_after_the_other_is_hardly_slowed_down() {
         let mut timer = BatchTimer::new(50);
-        let (mut now, mut calls) = (0, 0);
+        let mut now = 0;
+        let mut calls = 0;
         while now < 10_000 {
             now = timer.add_call(now).max(now);
             timer.end_batch(1, now);

@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn keys_are_read_in_either_form_and_never_shown() {
-        let (hex, base64) = ("ab".repeat(32), BASE64.encode(&[7; 32]));
+        let hex = "ab".repeat(32);
+        let base64 = BASE64.encode(&[7; 32]);
         assert_eq!(ClusterKeys::parse(&format!("# now\n{hex}\n\n{base64}\n")).unwrap().0, [[0xab; 32], [7; 32]]);
         assert_eq!(ClusterKeys::parse("# none").err(), Some(ClusterKeysError::Empty));
         assert_eq!(ClusterKeys::parse(&format!("{hex}\n{hex}\n{hex}")).err(), Some(ClusterKeysError::TooMany));

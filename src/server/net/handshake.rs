@@ -108,7 +108,9 @@ impl Hello {
 
     /// Returns the reason for which this node does not talk to the sender, if there is one.
     fn mismatch(&self, shared: &Shared) -> Option<String> {
-        let (own, them, me) = (&shared.identity, describe(self.from.node, &self.info.name), shared.describe_me());
+        let own = &shared.identity;
+        let them = describe(self.from.node, &self.info.name);
+        let me = shared.describe_me();
         if self.purpose != Purpose::Founding {
             // The line does not name this cluster's id, since the sender may be anybody.
             if self.from.cluster != own.cluster {
@@ -122,7 +124,8 @@ impl Hello {
             }
         }
         if self.from.policy != own.policy {
-            let (p, q) = (&self.from.policy, &own.policy);
+            let p = &self.from.policy;
+            let q = &own.policy;
             return Some(format!(
                 "{them} decides conflicts by {p}, {me} by {q}: start all nodes with the same --conflicts"
             ));
@@ -281,7 +284,8 @@ async fn accept(
     unproven: UnprovenPlace,
     permits: &Semaphore,
 ) -> io::Result<()> {
-    let (from, place) = (stream.from, shared.incoming.arrive());
+    let from = stream.from;
+    let place = shared.incoming.arrive();
     let Some((certificate, mut reader, mut writer)) = accept_tls(shared, stream).await? else { return Ok(()) };
     let mut buffer = BytesMut::with_capacity(HELLO_LEN_MAX);
     let payload = match read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
@@ -296,7 +300,8 @@ async fn accept(
     };
     let me = &shared.identity;
     let hello = Hello::decode(&payload)?;
-    let (peer, them) = (hello.from.node, &describe(hello.from.node, &hello.info.name));
+    let peer = hello.from.node;
+    let them = &describe(hello.from.node, &hello.info.name);
     // First: without the right certificate and key, nothing else that the peer says counts.
     let mismatch = certificate_mismatch(them, &hello.info.name, certificate.as_ref())
         .or_else(|| shared.key_mismatch(them, &hello.statement(), hello.proof));

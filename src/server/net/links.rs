@@ -430,7 +430,8 @@ impl Shared {
         match self.find_incarnation(peer, known).await {
             Incarnation::Gone => Ok(()),
             Incarnation::Running(address) => {
-                let (why, mut copies) = (running_twice(peer, &address), copies());
+                let why = running_twice(peer, &address);
+                let mut copies = copies();
                 copies.push_front((new, why.clone()));
                 copies.truncate(COPIES_MAX);
                 Err(DialError::Refused(why))

@@ -337,7 +337,8 @@ where
             drop(unread);
         }
     };
-    let (answering_bytes, unread_bytes) = (byte_permits(ANSWERING_BYTES_MAX), byte_permits(UNREAD_BYTES_MAX));
+    let answering_bytes = byte_permits(ANSWERING_BYTES_MAX);
+    let unread_bytes = byte_permits(UNREAD_BYTES_MAX);
     let overflow = Arc::new(Notify::new());
     let overflowing = overflow.clone();
     let reading = async move {
@@ -348,7 +349,9 @@ where
             let Some((id, answering)) = request else {
                 return tracing::warn!(peer, "a request cannot be read");
             };
-            let (answers, unread_bytes, overflow) = (answers.clone(), unread_bytes.clone(), overflow.clone());
+            let answers = answers.clone();
+            let unread_bytes = unread_bytes.clone();
+            let overflow = overflow.clone();
             tokio::spawn(contained(async move {
                 let answer = with_id(id, &answering.await);
                 match unread_bytes.try_acquire_many_owned(answer.len() as u32) {

@@ -123,7 +123,8 @@ pub fn certificate_name(node: &str) -> String {
 impl PeerTls {
     /// Reads this node's certificate and key, and the authority of its peers' certificates.
     pub fn read(cert: &Path, key: &Path, ca: &Path, me: &str) -> Result<Self, TlsError> {
-        let (chain, roots) = (certificates(cert)?, roots(ca)?);
+        let chain = certificates(cert)?;
+        let roots = roots(ca)?;
         if !PeerCertificate(chain[0].clone()).is_of(me) {
             let name = certificate_name(me);
             return Err(unfit(

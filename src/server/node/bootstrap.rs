@@ -127,7 +127,9 @@ impl Round {
 impl Newcomer {
     /// Returns this node's response to any question over a link of this version.
     pub fn answer(&self, version: u16) -> SeedAnswer {
-        let (disk, seeds, objection) = (self.disk, self.config.seeds.clone(), self.objection());
+        let disk = self.disk;
+        let seeds = self.config.seeds.clone();
+        let objection = self.objection();
         if version < PROPOSALS_SINCE_VERSION {
             return SeedAnswer::Empty { disk, seeds, objection };
         }
@@ -166,7 +168,8 @@ impl Newcomer {
 
     /// Returns this node's cluster once there is one. Says in `waiting` why there is none yet.
     pub async fn find_cluster(&self, waiting: &watch::Sender<String>) -> ClusterRecord {
-        let (began, mut logged) = (Instant::now(), String::new());
+        let began = Instant::now();
+        let mut logged = String::new();
         let mut sightings = Sightings::new();
         loop {
             let Delay { why, pause } = match self.try_to_enter(&mut sightings, began).await {
@@ -184,20 +187,23 @@ impl Newcomer {
 
     fn question(&self, join_at: Option<String>) -> SeedQuestion {
         let Config { cluster_id, replaces, is_learner, .. } = &*self.config;
-        let (disk, cluster) = (self.disk, cluster_id.clone());
+        let disk = self.disk;
+        let cluster = cluster_id.clone();
         SeedQuestion { disk, cluster, replaces: *replaces, stays_learner: *is_learner, join_at }
     }
 
     /// Asks all seeds, and then the nodes of earlier rounds that the seeds have not led to.
     async fn ask_all(&self, sightings: &mut Sightings) -> Round {
-        let (question, config) = (self.question(None), &self.config);
+        let question = self.question(None);
+        let config = &self.config;
         let seeds = if config.seeds.is_empty() { std::slice::from_ref(&self.address) } else { &config.seeds };
         let ask_seed = async |seed: &String| {
             if *seed != self.address {
                 return survey(&self.links, config, seed, &question).await;
             }
             // An address that is forwarded to this node may not work from here.
-            let (run, version) = (self.links.identity().run, config.versions.max);
+            let run = self.links.identity().run;
+            let version = config.versions.max;
             let reply = SeedReply { name: self.name.clone(), run, version, answer: self.answer(version) };
             SeedSurvey { nodes: vec![(seed.clone(), reply)], failures: Vec::new() }
         };
@@ -278,7 +284,8 @@ impl Newcomer {
     }
 
     async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
-        let (question, answer) = (self.question(None), |reply: SeedReply| reply.answer);
+        let question = self.question(None);
+        let answer = |reply: SeedReply| reply.answer;
         let mut answered = ask(&self.links, leader, &question).await.map(answer);
         if let Ok(SeedAnswer::Leader { others, .. }) = &answered {
             // A voter that reaches only the leader would cost the majority when that one stops.
@@ -326,7 +333,8 @@ impl Newcomer {
             return Err(Delay::refused(why));
         }
 
-        let (count, expected) = (founders.len(), self.config.expected_nodes().unwrap_or_default());
+        let count = founders.len();
+        let expected = self.config.expected_nodes().unwrap_or_default();
         if count == expected || injected!(self.config.flaw_set(), BootstrapAnyNumber) {
             return Ok(());
         }

@@ -80,7 +80,8 @@ impl NodeView {
 
     fn memory_status(&self) -> MemoryStatus {
         let cp = self.cp.get().map(|raft| raft.memory_used()).unwrap_or_default();
-        let (ap, budget) = (self.gossip.memory_used(), &self.budget);
+        let ap = self.gossip.memory_used();
+        let budget = &self.budget;
         let share = |used: usize, limit: usize| MemoryShare { used_bytes: used as u64, limit_bytes: limit as u64 };
         MemoryStatus {
             budget_bytes: budget.bytes() as u64,
@@ -98,7 +99,8 @@ impl NodeView {
 #[async_trait]
 impl Cluster for NodeView {
     fn status(&self) -> ClusterStatus {
-        let (cp, raft) = (self.cp.get(), self.raft_status());
+        let cp = self.cp.get();
+        let raft = self.raft_status();
         let states = self.gossip.peer_states();
         let infos = self.links.node_infos();
         let refusals = self.links.refusals();

@@ -23,7 +23,8 @@ pub fn number<T: TryFrom<u64> + 'static>(
 /// Parses a value of `--memory`, and returns its bytes.
 pub fn memory_size(text: &str) -> Result<usize, String> {
     let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
-    let (mebibytes, megabytes) = (BUDGET_MIN >> 20, BUDGET_MIN.div_ceil(1_000_000));
+    let mebibytes = BUDGET_MIN >> 20;
+    let megabytes = BUDGET_MIN.div_ceil(1_000_000);
     bytes
         .filter(|bytes| *bytes >= BUDGET_MIN)
         .ok_or_else(|| format!("expected a size from {mebibytes}MiB ({megabytes}MB) up, such as 512MiB or 2GiB"))

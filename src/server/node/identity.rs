@@ -282,8 +282,14 @@ pub struct IdentityStore {
 
 impl IdentityStore {
     pub fn new(world: &World, dir: &Path, identity: StoredIdentity, starts: Vec<u64>) -> Self {
-        let (writing, changed) = Default::default();
-        Self { world: world.clone(), dir: dir.to_owned(), identity: Mutex::new(identity), starts, writing, changed }
+        Self {
+            world: world.clone(),
+            dir: dir.to_owned(),
+            identity: Mutex::new(identity),
+            starts,
+            writing: Default::default(),
+            changed: Default::default(),
+        }
     }
 
     /// Calls a method that writes, away from the threads that serve requests. Returns none if the
@@ -518,7 +524,8 @@ mod tests {
         let store = Arc::new(founded(dir.path()));
         // As a write that hangs holds it.
         let writing = store.writing.try_lock().unwrap();
-        let (hanging, members) = (store.clone(), with(&store, 3, member("c", 88)));
+        let hanging = store.clone();
+        let members = with(&store, 3, member("c", 88));
         let writer = std::thread::spawn(move || hanging.update(members, &[].into()));
         while !store.current().members.contains_key(&3) {
             std::thread::yield_now();

@@ -189,7 +189,8 @@ impl LastCheck {
         self.overload_logged = self.overload_logged.map(|checks| checks + 1).filter(|checks| *checks < OVERLOAD_PERIOD);
         if overloaded > self.overloaded && self.overload_logged.is_none() {
             events.push(Event::Overload { refused: overloaded - self.overloaded });
-            (self.overloaded, self.overload_logged) = (overloaded, Some(0));
+            self.overloaded = overloaded;
+            self.overload_logged = Some(0);
         }
         events
     }

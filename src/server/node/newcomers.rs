@@ -67,7 +67,8 @@ impl Seed {
 
     async fn decide(&self, name: String, version: u16, question: SeedQuestion) -> Result<SeedAnswer, String> {
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
-        let (me, name) = (self.identity.current(), node_name(&name)?);
+        let me = self.identity.current();
+        let name = node_name(&name)?;
         if let Some(wanted) = cluster.filter(|wanted| *wanted != me.cluster) {
             return match version < PROPOSALS_SINCE_VERSION {
                 true => Err(wrong_cluster_id(&wanted, &me.name)),

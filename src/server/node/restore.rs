@@ -199,7 +199,8 @@ async fn read_survivor(data: &Path, new: &Path) -> Result<(String, String, Survi
     }
     identity::check_version(data, version, Versions::default())?;
     let owner = DataOwner { cluster: cluster.clone(), node };
-    let (copy, is_new) = (new.join(SURVIVOR_COPY), !new.exists());
+    let copy = new.join(SURVIVOR_COPY);
+    let is_new = !new.exists();
     let unusable = |source| RestoreError::Unusable { dir: new.display().to_string(), source };
     fs::create_dir_all(&copy).map_err(unusable)?;
     let survivor = match copy_survivor(data, &copy, &owner) {

@@ -210,7 +210,8 @@ impl Security {
             Some(file) => {
                 let from = file.clone();
                 let text = move || std::fs::read(&from).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-                let (same_text, name) = (text.clone(), file.display().to_string());
+                let same_text = text.clone();
+                let name = file.display().to_string();
                 let read = move || {
                     let named = |why: String| format!("--credentials {name}: {why}");
                     Credentials::parse(&text().map_err(|e| named(e.to_string()))?).map_err(|e| named(e.to_string()))
@@ -280,9 +281,11 @@ impl FileReloader {
         // The stamps come first, so that a change during the read is seen at the next check.
         let mut last_stamps = stamps(&files);
         let current = Arc::new(ArcSwap::from_pointee(read()?));
-        let (reloaded, failures) = (current.clone(), self.failures.clone());
+        let reloaded = current.clone();
+        let failures = self.failures.clone();
         failures.note(flag, 0);
-        let (mut last_error, mut is_salvaged) = (None, false);
+        let mut last_error = None;
+        let mut is_salvaged = false;
         self.items.push(Box::new(move |trigger| {
             let stamps = stamps(&files);
             let has_changed = stamps != last_stamps;

@@ -87,7 +87,8 @@ impl SeedCheck {
         }
         let mut pause = PAUSE_MIN;
         while !self.config.seeds.is_empty() {
-            let (seeds, question) = (self.config.seeds.clone(), self.question());
+            let seeds = self.config.seeds.clone();
+            let question = self.question();
             let surveys = join_all(seeds.iter().map(|seed| survey(&self.links, &self.config, seed, &question))).await;
             let nodes = || surveys.iter().flat_map(|survey| &survey.nodes);
             if let Some((address, _)) = nodes().find(|(_, reply)| self.is_me(reply)) {

@@ -452,7 +452,8 @@ fn memory_notice(config: &Config) -> Option<String> {
 
 /// Waits until a node with an empty disk has a cluster, and closes its links.
 async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
-    let (questions, answering) = (me.links.accept(Purpose::Founding), me.clone());
+    let questions = me.links.accept(Purpose::Founding);
+    let answering = me.clone();
     let record = tokio::select! {
         biased;
         () = newcomers::answer_all(questions, move |_, version, _| ready(answering.answer(version))) => pending().await,
@@ -536,10 +537,13 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
     raft.flaws = config.flaw_set();
     raft.remove_dead_after = config.remove_dead_after;
     raft.watch_history = config.watch_history;
-    (raft.world, raft.budget) = (world.clone(), budget.clone());
+    raft.world = world.clone();
+    raft.budget = budget.clone();
     raft.log_limits.cache_bytes = budget.log_cache();
     if let Some(tiny) = config.thresholds {
-        (raft.snapshot_every, raft.log_kept, raft.log_bytes_max) = (tiny.snapshot_every, tiny.log_kept, tiny.log_bytes);
+        raft.snapshot_every = tiny.snapshot_every;
+        raft.log_kept = tiny.log_kept;
+        raft.log_bytes_max = tiny.log_bytes;
         raft.log_limits = LogLimits { cache_bytes: tiny.cache_bytes, journal_bytes: tiny.journal_bytes };
     }
     raft
@@ -550,9 +554,11 @@ fn gossip_config(config: &Config, id: NodeId, world: &World, members: &BTreeMap<
     // The API is served only once `cp` has started too, which a slow disk can delay.
     gossip.is_open_to_clients = false;
     gossip.watch_history = config.watch_history;
-    (gossip.world, gossip.seed) = (world.clone(), world.random());
+    gossip.world = world.clone();
+    gossip.seed = world.random();
     if let Some(tiny) = config.thresholds {
-        (gossip.kept_operations, gossip.page_bytes) = (tiny.kept_operations, tiny.page_bytes);
+        gossip.kept_operations = tiny.kept_operations;
+        gossip.page_bytes = tiny.page_bytes;
     }
     #[cfg(feature = "flaws")]
     super::flaws::inject_into_gossip(config, &mut gossip);

@@ -148,7 +148,8 @@ fn read_head(begin: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> 
     }
     let Some((prefix, rest)) = rest.split_at_checked(PREFIX_LEN) else { return Ok(None) };
     let number = |at: usize| u32::from_le_bytes(prefix[at..at + 4].try_into().expect("four bytes"));
-    let (len, crc) = (number(0) as usize, number(4));
+    let len = number(0) as usize;
+    let crc = number(4);
     if len > HEAD_LEN_MAX {
         return Err(BackupDefect::Checksum);
     }
@@ -175,7 +176,8 @@ impl BackupDraft {
     pub fn new(release: &str, cluster: &str, table: Table, term: u64, taken_at: UnixMillis) -> io::Result<Self> {
         let revision = table.revision();
         let content = SnapshotContent { table, ..SnapshotContent::default() };
-        let (mut len, mut crc) = (0, 0);
+        let mut len = 0;
+        let mut crc = 0;
         snapshot_format::encode(&content, &mut |piece| {
             len += piece.len() as u64;
             crc = crc32c::crc32c_append(crc, &piece);
@@ -271,7 +273,8 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
             return Err(io::Error::other(why));
         }
         let vote = log.read_vote().await?.map_or(0, |vote| vote.leader_id().term);
-        let (table, last) = (view.now().table.clone(), view.now().leadership());
+        let table = view.now().table.clone();
+        let last = view.now().leadership();
         Ok(Survivor { table, term: vote.max(last) })
     };
     let survivor = read.await.map_err(damaged);

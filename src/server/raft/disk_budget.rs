@@ -177,7 +177,8 @@ impl DiskBudget {
 
     /// Asks the file system, away from the threads that serve requests: the question may hang.
     pub async fn measure(&self) -> DiskUsage {
-        let (disk, data_dir) = (self.world.disk.clone(), self.data_dir.clone());
+        let disk = self.world.disk.clone();
+        let data_dir = self.data_dir.clone();
         self.world.spawn_blocking(move || DiskUsage::of(&*disk, &data_dir)).await.unwrap_or_default()
     }
 

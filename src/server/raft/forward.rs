@@ -151,8 +151,8 @@ impl Forwarder {
                 BatchLimits { weight: |(_, request, _): &(_, ForwardRequest, _)| request.weight(), weight_max, pace };
             Arc::new(Batcher::new(limits, move |calls| connections.clone().forward_all(calls)))
         };
-        let (commands, keep_alives) =
-            (batcher(COMMANDS_WEIGHT_MAX, None), batcher(IDS_MAX, Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS))));
+        let commands = batcher(COMMANDS_WEIGHT_MAX, None);
+        let keep_alives = batcher(IDS_MAX, Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)));
         Self {
             connections,
             commands,
@@ -247,7 +247,9 @@ impl Connections {
 async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut requests: RpcQueue) {
     while requests.wait().await {
         let Some(strong) = connections.upgrade() else { return };
-        let (links, contacts, address) = (strong.links.clone(), strong.contacts.clone(), (strong.address)(peer));
+        let links = strong.links.clone();
+        let contacts = strong.contacts.clone();
+        let address = (strong.address)(peer);
         drop(strong);
         let dialled = match address {
             Some(address) => timeout(DIAL_TIMEOUT, links.dial(peer, &address, Purpose::Forward)).await,

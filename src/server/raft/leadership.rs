@@ -89,8 +89,11 @@ pub struct Leadership {
 
 impl Leadership {
     pub fn new(node: NodeId, raft: &Raft, view: StateView, contacts: Arc<Contacts>, timing: Timing) -> Self {
-        let (has_stopped, looking, changed) = (AtomicBool::new(false), Mutex::default(), Notify::new());
-        let (metrics, progress) = (raft.server_metrics(), raft.metrics());
+        let has_stopped = AtomicBool::new(false);
+        let looking = Mutex::default();
+        let changed = Notify::new();
+        let metrics = raft.server_metrics();
+        let progress = raft.metrics();
         Self { node, metrics, progress, view, contacts, timing, has_stopped, looking, changed }
     }
 
@@ -106,7 +109,8 @@ impl Leadership {
     /// Returns the last leader that this node knows, unless an election has begun since.
     pub fn latest(&self) -> Option<ElectedLeader> {
         let metrics = self.metrics.borrow_watched();
-        let (term, heard) = (metrics.vote.leader_id().term, self.contacts.leader());
+        let term = metrics.vote.leader_id().term;
+        let heard = self.contacts.leader();
         let leads = metrics.state == ServerState::Leader && metrics.current_leader == Some(self.node);
         match heard {
             _ if self.has_stopped() => None,
@@ -296,8 +300,14 @@ struct ContactState {
 
 impl Default for Contacts {
     fn default() -> Self {
-        let (peers, leader, leader_heard_ms, incarnations, state) = Default::default();
-        Self { began: Instant::now(), peers, leader, leader_heard_ms, incarnations, state }
+        Self {
+            began: Instant::now(),
+            peers: Default::default(),
+            leader: Default::default(),
+            leader_heard_ms: Default::default(),
+            incarnations: Default::default(),
+            state: Default::default(),
+        }
     }
 }
 

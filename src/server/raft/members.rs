@@ -390,9 +390,11 @@ fn check_member(node: NodeId, roster: &Roster) -> Option<Plan> {
 fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) -> Plan {
     let ClusterMember { name, addr, .. } = new;
     let unfit = |why| refuse(ChangeRefusal::Unfit { why });
-    let (members, version) = (roster.records(), roster.version());
+    let members = roster.records();
+    let version = roster.version();
     if let Some((node, known)) = members.iter().find(|(_, known)| known.name == *name) {
-        let (node, peer) = (*node, known.addr.clone());
+        let node = *node;
+        let peer = known.addr.clone();
         if known.disk != new.disk {
             return unfit(format!("node {node} at {peer} has the name {name}: give each node its own --name"));
         }
@@ -422,7 +424,8 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
     if let Some(refusal) = check_member(node, roster) {
         return refusal;
     }
-    let (voters, peer) = (roster.voters(), roster.address(node).unwrap_or_default().to_owned());
+    let voters = roster.voters();
+    let peer = roster.address(node).unwrap_or_default().to_owned();
     if voters.contains(&node) {
         return Plan::Answer(Ok(MembershipOutcome::Member {
             node,
@@ -453,7 +456,8 @@ fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
     if let Some(refusal) = check_member(node, roster) {
         return refusal;
     }
-    let (voters, removed) = (roster.voters(), MembershipOutcome::Removed { node, now: true });
+    let voters = roster.voters();
+    let removed = MembershipOutcome::Removed { node, now: true };
     if !voters.contains(&node) {
         return Plan::Propose(ChangeMembers::RemoveNodes([node].into()), removed);
     }
@@ -484,7 +488,8 @@ fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> 
 
 /// `speaks` has the highest version of each member that answers.
 fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan {
-    let (members, present) = (roster.records(), roster.version());
+    let members = roster.records();
+    let present = roster.version();
     if speaks.values().all(|version| *version <= Some(present)) {
         return Plan::Answer(Ok(MembershipOutcome::Version { version: present, now: false }));
     }

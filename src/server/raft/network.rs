@@ -64,7 +64,8 @@ pub struct PeerConnection {
 
 impl PeerConnection {
     fn new(factory: &NetworkFactory, peer: NodeId, addr: &str, purpose: Purpose) -> Self {
-        let (links, contacts) = (factory.links.clone(), factory.contacts.clone());
+        let links = factory.links.clone();
+        let contacts = factory.contacts.clone();
         Self { links, contacts, peer, addr: addr.to_owned(), purpose, link: None, dialling: JoinSet::new(), owed: 0 }
     }
 
@@ -143,7 +144,10 @@ impl PeerConnection {
             self.use_link(link);
         }
         if self.link.is_none() && self.dialling.is_empty() {
-            let (links, peer, addr, purpose) = (self.links.clone(), self.peer, self.addr.clone(), self.purpose);
+            let links = self.links.clone();
+            let peer = self.peer;
+            let addr = self.addr.clone();
+            let purpose = self.purpose;
             self.dialling.spawn(async move {
                 let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
                 dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
@@ -157,7 +161,8 @@ impl PeerConnection {
         if link.version < ROOM_SINCE_VERSION {
             self.contacts.heard_room(self.peer, DiskRoom::UNLIMITED);
         }
-        (self.link, self.owed) = (Some(std::sync::Mutex::new(link)), 0);
+        self.link = Some(std::sync::Mutex::new(link));
+        self.owed = 0;
     }
 
     async fn open(&mut self) -> Result<&mut Link, CallError> {
@@ -222,8 +227,14 @@ pub struct NetworkFactory {
 
 impl NetworkFactory {
     pub fn new(links: Links, contacts: Arc<Contacts>, election_timeout: Duration) -> Self {
-        let (shared, acknowledged, slow_followers) = Default::default();
-        Self { links, contacts, shared, acknowledged, slow_followers, election_timeout }
+        Self {
+            links,
+            contacts,
+            shared: Default::default(),
+            acknowledged: Default::default(),
+            slow_followers: Default::default(),
+            election_timeout,
+        }
     }
 
     /// Returns the record of followers that get a snapshot in place of the log.
@@ -235,13 +246,15 @@ impl NetworkFactory {
         let known = self.shared.get(&peer).filter(|shared| shared.addr == node.addr).cloned();
         let shared = known.unwrap_or_else(|| {
             let new = |purpose| Mutex::new(PeerConnection::new(self, peer, &node.addr, purpose));
-            let (election, heartbeat) = (new(Purpose::Election), new(Purpose::Heartbeat));
+            let election = new(Purpose::Election);
+            let heartbeat = new(Purpose::Heartbeat);
             Arc::new(SharedConnections { addr: node.addr.clone(), election, heartbeat })
         });
         self.shared.insert(peer, shared.clone());
         let connection = PeerConnection::new(self, peer, &node.addr, purpose);
         let acknowledged = self.acknowledged.entry(peer).or_default().clone();
-        let (slow_followers, election_timeout) = (self.slow_followers.clone(), self.election_timeout);
+        let slow_followers = self.slow_followers.clone();
+        let election_timeout = self.election_timeout;
         PeerClient { connection, shared, acknowledged, slow_followers, election_timeout }
     }
 }
@@ -284,7 +297,8 @@ impl PeerClient {
 
     /// Sends a heartbeat, and notes what the answer says about the peer's disk.
     async fn heartbeat(&mut self, rpc: &Append, option: RPCOption) -> Result<RaftResponse, CallError> {
-        let (contacts, peer) = (self.connection.contacts.clone(), self.connection.peer);
+        let contacts = self.connection.contacts.clone();
+        let peer = self.connection.peer;
         let mut connection = self.shared.heartbeat.lock().await;
         let request = message::encode_heartbeat(rpc, contacts.report());
         let (response, stall_ms) = match connection.call(&request, &rpc.vote, option.hard_ttl()).await? {
@@ -301,7 +315,8 @@ impl PeerClient {
         vote: Vote,
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<TypeConfig>, CallError> {
-        let (pieces, last) = (snapshot.snapshot.pieces(), snapshot.meta.last_log_id);
+        let pieces = snapshot.snapshot.pieces();
+        let last = snapshot.meta.last_log_id;
         let mut next = message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
         for at in 0..pieces {
             let sending = async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
@@ -370,7 +385,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let response = match self.connection.purpose {
             Purpose::Heartbeat => self.heartbeat(&rpc, option).await?,
             _ => {
-                let (peer, request) = (self.connection.peer, message::encode_append(&rpc));
+                let peer = self.connection.peer;
+                let request = message::encode_append(&rpc);
                 tokio::select! {
                     biased;
                     response = self.connection.call(&request, &rpc.vote, REPLICATION_TIMEOUT) => response?,

@@ -253,7 +253,8 @@ impl RaftNode {
     }
 
     pub fn insight(&self) -> RaftInsight {
-        let (metrics, state) = (self.raft.server_metrics(), self.registry.view.now());
+        let metrics = self.raft.server_metrics();
+        let state = self.registry.view.now();
         let metrics = metrics.borrow_watched();
         RaftInsight {
             leads: metrics.state.is_leader().then(|| metrics.vote.leader_id().term),
@@ -359,7 +360,8 @@ impl RaftNode {
         let table = self.registry.view.now().table.clone();
         let revision = table.revision();
         let term = self.raft.metrics().borrow_watched().current_term;
-        let (cluster, at) = (self.cluster.clone(), UnixMillis(self.registry.world.clock.wall_ms()));
+        let cluster = self.cluster.clone();
+        let at = UnixMillis(self.registry.world.clock.wall_ms());
         let draft = move || BackupDraft::new(RELEASE, &cluster, table, term, at);
         let world = self.registry.world.clone();
         let drafting = world.spawn_blocking(move || draft().map(|draft| (draft, permit)));

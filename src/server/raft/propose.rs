@@ -27,7 +27,8 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
     let weight = |(proposal, _): &(Proposal, _)| proposal.weight();
     let limits = BatchLimits { weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
     Batcher::new(limits, move |calls: Vec<(Proposal, Option<ProposalPermit>)>| {
-        let (raft, leadership) = (raft.clone(), leadership.clone());
+        let raft = raft.clone();
+        let leadership = leadership.clone();
         async move {
             // The permits are kept until the entries are decided, even if all callers have gone.
             let (proposals, _permits): (Vec<_>, Vec<_>) = calls.into_iter().unzip();

@@ -76,7 +76,8 @@ pub struct ReadContext {
 
 impl Reads {
     pub fn new(sources: ReadContext) -> Self {
-        let (leadership, leading) = (sources.leadership.clone(), sources.clone());
+        let leadership = sources.leadership.clone();
+        let leading = sources.clone();
         let indexes = Arc::new(rounds(move || {
             let leading = leading.clone();
             async move { leading.leaders_index().await }

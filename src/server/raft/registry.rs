@@ -430,9 +430,11 @@ impl RaftRegistry {
         let deadline = call.deadline;
         let began = Instant::now();
         let retry_until = began + deadline.saturating_duration_since(began) / 2;
-        let (mut forwards, mut was_lost) = (0, false);
+        let mut forwards = 0;
+        let mut was_lost = false;
         let reason = loop {
-            let ((target, term), mut until) = (self.leadership.current(), retry_until);
+            let (target, term) = self.leadership.current();
+            let mut until = retry_until;
             if let (KnownLeader::Other(leader), false) = (target, call.forward) {
                 break FailureReason::NotLeader { leader: Some(leader) };
             }

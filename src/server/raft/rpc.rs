@@ -331,7 +331,8 @@ pub fn check_response(response: &mut RaftResponse, peer: NodeId, sent: &Vote) ->
         | RaftResponse::Alive { .. }
         | RaftResponse::Refused(_) => return Ok(()),
     };
-    let (term, own) = (vote.leader_id().term, sent.leader_id());
+    let term = vote.leader_id().term;
+    let own = sent.leader_id();
     // Of a vote for this node in a later term, only the term counts. A leader that took the vote
     // would stop leading, while its heartbeats would still prevent an election.
     if vote.leader_id().voted_for == own.voted_for && term > own.term {

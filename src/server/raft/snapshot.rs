@@ -208,9 +208,13 @@ impl SnapshotStore {
         let current = read_record(&disk).map_err(|e| damaged(e.to_string()))?;
         let id = current.as_ref().map_or(0, |record| record.id);
         delete_all_but(&disk, id).map_err(|e| damaged(e.to_string()))?;
-        let (next_id, garbage, draft_permit) = (AtomicU64::new(id + 1), Mutex::default(), Arc::default());
+        let next_id = AtomicU64::new(id + 1);
+        let garbage = Mutex::default();
+        let draft_permit = Arc::default();
         let current = Mutex::new(current.map(Arc::new));
-        let (world, disk, path) = (world.clone(), disk.into(), path.to_owned());
+        let world = world.clone();
+        let disk = disk.into();
+        let path = path.to_owned();
         Ok(Arc::new(Self { world, disk, path, current, next_id, garbage, draft_permit, _open, when_closed }))
     }
 
@@ -365,7 +369,8 @@ impl SnapshotStore {
     }
 
     fn piece(&self, id: u64, at: u32) -> io::Result<Bytes> {
-        let (disk, mut piece) = (self.disk(), Vec::with_capacity(PIECE_LEN_MAX));
+        let disk = self.disk();
+        let mut piece = Vec::with_capacity(PIECE_LEN_MAX);
         for row in 0..ROWS_MAX {
             let Some(bytes) = disk.get(&key(id, at, row))? else { break };
             piece.extend(bytes);

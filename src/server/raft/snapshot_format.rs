@@ -155,7 +155,8 @@ impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flav
             let rest = self.rest();
             let taken = rest.len().min(missing);
             gathered.extend_from_slice(&rest[..taken]);
-            (self.gathered, self.at) = (gathered, self.at + taken);
+            self.gathered = gathered;
+            self.at += taken;
             if taken == 0 {
                 return Err(postcard::Error::DeserializeUnexpectedEnd);
             }
@@ -180,7 +181,8 @@ mod tests {
         let mut content = SnapshotContent { removed: [7, 9].into(), ..SnapshotContent::default() };
         for at in 0..names {
             let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(at % 500)).parse().unwrap();
-            let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
+            let name = format!("name-{at}").parse().unwrap();
+            let owner = "owner".parse().unwrap();
             let action = Action::register(name, owner, meta, None);
             content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
         }

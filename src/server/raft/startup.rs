@@ -104,7 +104,9 @@ async fn open(
     links: &Links,
     fault: DiskFaultSwitch,
 ) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
-    let (data, world, limits) = (config.data_dir.clone(), config.world.clone(), config.log_limits);
+    let data = config.data_dir.clone();
+    let world = config.world.clone();
+    let limits = config.log_limits;
     let barrier = config.barrier;
     let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
     let opening = move || {

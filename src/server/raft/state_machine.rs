@@ -180,7 +180,8 @@ impl StateMachine {
             durable.wait_for(|next| *next > last).await.map_err(gone)?;
         }
         let mut answers = Vec::with_capacity(batch.len());
-        let (mut events, mut memberships) = (Events::default(), Vec::new());
+        let mut events = Events::default();
+        let mut memberships = Vec::new();
         let apply_all = || {
             for (entry, responder) in batch.drain(..) {
                 let results = self.apply_entry(&entry, &mut events)?;
@@ -223,7 +224,8 @@ impl StateMachine {
         let at = self.applied.map_or(0, |applied| applied.index() + 1);
         // The entry may have changed a part of the table.
         let PublishedState { table, applied } = PublishedState::clone(&self.published.load());
-        (self.table, self.applied) = (table, applied);
+        self.table = table;
+        self.applied = applied;
         self.failure.send_replace(Some(format!("log entry {at} cannot be applied: {why}")));
     }
 
@@ -247,7 +249,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(entry) = entries.next().await {
             let entry = entry?;
             bytes += cache::entry_bytes(&entry.0);
@@ -317,7 +320,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (content, meta) = (self.content.clone(), self.meta.clone());
+        let content = self.content.clone();
+        let meta = self.meta.clone();
         let _permit = self.permit.take();
         self.store.on_disk(move |store| store.build(&meta, &content)).await
     }

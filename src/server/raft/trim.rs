@@ -85,10 +85,12 @@ pub struct Trimmer {
 impl Trimmer {
     /// Runs as long as Raft does.
     pub async fn run(self) {
-        let (began, mut look) = (Instant::now(), interval(LOOK_PERIOD));
+        let began = Instant::now();
+        let mut look = interval(LOOK_PERIOD);
         // An entry that should be purged and is not, the bytes written by then, and the time.
         let mut overdue: Option<(u64, u64, Instant)> = None;
-        let (mut snapshots, mut next_snapshot) = (0, began);
+        let mut snapshots = 0;
+        let mut next_snapshot = began;
         let mut last_in_snapshot = self.raft.watch_snapshot_progress();
         loop {
             tokio::select! {
@@ -172,7 +174,8 @@ impl Trimmer {
             snapshot: self.snapshots.size(),
             has_long_log: self.log.purge_point(LOG_LIMIT_MIN).is_some(),
         };
-        let (room, log_limit) = (usage.room(data), usage.log_limit(data));
+        let room = usage.room(data);
+        let log_limit = usage.log_limit(data);
         // Writes wait only for a purge that can happen. Entries that are not applied may need
         // further entries to be committed.
         let can_purge = |upto| room.fits_snapshot() && upto < state.next_index();
@@ -186,7 +189,8 @@ impl Trimmer {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let next = |last: Option<LogId>| last.map_or(0, |last| last.index() + 1);
-        let (covered, applied) = (next(metrics.snapshot), next(metrics.last_applied));
+        let covered = next(metrics.snapshot);
+        let applied = next(metrics.last_applied);
         let bytes = self.log.bytes_from(covered).unwrap_or(0);
         // The last piece may be nearly empty.
         let snapshot_bytes = self.snapshots.size().saturating_sub(PIECE_LEN_MAX as u64);

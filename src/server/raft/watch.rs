@@ -439,9 +439,11 @@ mod tests {
         let meta = Meta::empty;
         let mut apply = |action| table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
         for at in 0..250 {
-            let (name, owner) = (format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
+            let name = format!("n{at:03}").parse().unwrap();
+            let owner = "o".parse().unwrap();
             apply(Action::register(name, owner, meta(), None));
-            let (group, member) = (format!("g{:03}", at / 2).parse().unwrap(), format!("m{at}").parse().unwrap());
+            let group = format!("g{:03}", at / 2).parse().unwrap();
+            let member = format!("m{at}").parse().unwrap();
             apply(Action::Join { group, member, meta: meta(), lease: None });
         }
         table
@@ -478,7 +480,8 @@ mod tests {
         let mut table = Table::default();
         let meta = format!("{{\"x\":\"{}\"}}", "y".repeat(16_000)).parse::<Meta>().unwrap();
         for at in 0..60 {
-            let (name, owner) = (format!("n{at:02}").parse().unwrap(), "o".parse().unwrap());
+            let name = format!("n{at:02}").parse().unwrap();
+            let owner = "o".parse().unwrap();
             let action = Action::register(name, owner, meta.clone(), None);
             table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
         }

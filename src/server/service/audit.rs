@@ -117,10 +117,13 @@ pub fn result_of(failure: &CommandFailure) -> &'static str {
 
 impl Drop for AuditedCall<'_> {
     fn drop(&mut self) {
-        let (name, address) = (self.caller.name(), self.caller.address().map(tracing::field::display));
+        let name = self.caller.name();
+        let address = self.caller.address().map(tracing::field::display);
         let credential = name.as_ref().map_or("-", CredentialName::as_str);
         // As quoted text: a name must not be able to forge a line. JSON has its own field `target`.
-        let (call, on, result) = (self.call, self.target.as_str(), self.result.as_str());
+        let call = self.call;
+        let on = self.target.as_str();
+        let result = self.result.as_str();
         if self.is_notable {
             tracing::info!(target: AUDIT, credential, address, on, result, "{call}");
         } else {

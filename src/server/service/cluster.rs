@@ -56,7 +56,8 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>, Forbidden> {
         caller.check_admin()?;
-        let (options, late) = (CommandOptions::new(deadline), CommandFailure::Unknown(FailureReason::Timeout));
+        let options = CommandOptions::new(deadline);
+        let late = CommandFailure::Unknown(FailureReason::Timeout);
         let (call, node) = match &change {
             MembershipChange::Add { .. } => ("add", None),
             MembershipChange::Promote { node } => ("promote", Some(*node)),

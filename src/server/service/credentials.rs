@@ -192,7 +192,8 @@ mod tests {
 
     #[test]
     fn a_token_finds_its_own_rights_and_no_others() {
-        let (team, other) = (create_credential(&rights("team", "team/")), create_credential(&rights("other", "")));
+        let team = create_credential(&rights("team", "team/"));
+        let other = create_credential(&rights("other", ""));
         let file = format!("# who may come in\n\n{}\n  {}\n", team.line, other.line);
         assert!(!file.contains(&team.token));
         let credentials = Credentials::parse(&file).unwrap();

@@ -137,7 +137,8 @@ impl Principal {
     /// a caller whether a key is absent or hidden from it.
     pub fn describe(&self) -> Result<CredentialBody, Forbidden> {
         self.check_known()?;
-        let (name, admin) = (self.name().map(String::from), self.is_admin());
+        let name = self.name().map(String::from);
+        let admin = self.is_admin();
         let (read, write) = match self.rights().filter(|_| !admin) {
             Some(rights) => (self.readable().map(str::to_owned).collect(), rights.write.clone()),
             None => (vec![String::new()], vec![String::new()]),
@@ -219,7 +220,8 @@ mod tests {
     use super::*;
 
     fn caller(name: &str, admin: bool) -> Principal {
-        let (read, write) = (vec!["shared/".to_owned()], vec!["team/".to_owned()]);
+        let read = vec!["shared/".to_owned()];
+        let write = vec!["team/".to_owned()];
         Principal::with(Rights { name: name.parse().unwrap(), read, write, admin })
     }
 

@@ -57,7 +57,8 @@ fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
 
 fn commands(count: usize) -> Vec<Command> {
     let command = |at: usize| {
-        let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
+        let name = format!("name-{at}").parse().unwrap();
+        let owner = "owner".parse().unwrap();
         let meta = "{\"k\":[1,2,3]}".parse::<Meta>().unwrap();
         let action = Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
         Command { action, node: 1, at: UnixMillis(7) }
@@ -119,9 +120,12 @@ fn tables() -> Vec<Vec<u8>> {
     for at in 0..20 {
         let lease: LeaseId = format!("lease-{at}").parse().unwrap();
         take(Action::CreateLease { lease: Some(lease.clone()), ttl_ms: 5_000, credential: None });
-        let (name, owner, meta) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap(), Meta::empty());
+        let name = format!("name-{at}").parse().unwrap();
+        let owner = "owner".parse().unwrap();
+        let meta = Meta::empty();
         take(Action::Register { name, owner, meta, lease: Some(lease.clone()), condition: Condition::Free });
-        let (group, member) = ("group".parse().unwrap(), format!("member-{at}").parse().unwrap());
+        let group = "group".parse().unwrap();
+        let member = format!("member-{at}").parse().unwrap();
         take(Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) });
         if at % 2 == 0 {
             take(Action::RevokeLease { lease, by: None });

@@ -98,7 +98,8 @@ fn register(name: &str, owner: &str) -> Action {
 }
 
 fn join(group: &str, member: &str) -> Action {
-    let (group, member) = (group.parse().unwrap(), member.parse().unwrap());
+    let group = group.parse().unwrap();
+    let member = member.parse().unwrap();
     Action::Join { group, member, meta: Meta::empty(), lease: None }
 }
 

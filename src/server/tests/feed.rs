@@ -107,7 +107,8 @@ async fn a_reader_notices_older_events_and_a_restart() {
 async fn m4_a_crowd_gets_a_lone_event_at_once_and_further_ones_together() {
     let feed = Feed::of_events(100, usize::MAX);
     let watch = |name: &str| feed.reader(&Filter { names: vec![name.parse().unwrap()], ..Filter::default() });
-    let (mut crowd, mut alone) = ((0..1_000).map(|_| watch("popular")).collect::<Vec<_>>(), watch("other"));
+    let mut crowd = (0..1_000).map(|_| watch("popular")).collect::<Vec<_>>();
+    let mut alone = watch("other");
     for (reader, key, pause_ms) in [(&mut crowd[0], "popular", 50), (&mut alone, "other", 5)] {
         publish(&feed, name(key));
         assert!(is_woken(reader));

@@ -25,7 +25,8 @@ fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
 fn the_protocol_has_all_messages_of_its_previous_version_unchanged() {
     for format in ["net", "cp", "ap"] {
         let read = |version| fs::read_to_string(root().join(format!("tests/golden/{format}/protocol-{version}.txt")));
-        let (previous, present) = (read(PROTOCOL_VERSION - 1).unwrap(), read(PROTOCOL_VERSION).unwrap());
+        let previous = read(PROTOCOL_VERSION - 1).unwrap();
+        let present = read(PROTOCOL_VERSION).unwrap();
         let missing = Vec::from_iter(previous.lines().filter(|line| !present.lines().any(|known| known == *line)));
         assert!(missing.is_empty(), "{format} lacks {missing:#?}");
     }

@@ -98,7 +98,8 @@ impl World {
     /// Blocks this thread as [`block_on`](Self::block_on) does. Returns none after the timeout.
     pub fn block_for<T>(&self, timeout: Option<Duration>, future: impl Future<Output = T>) -> Option<T> {
         // A task's budget would never be filled again while its thread waits here.
-        let (mut future, mut result) = (pin!(unconstrained(future)), None);
+        let mut future = pin!(unconstrained(future));
+        let mut result = None;
         self.threads.wait(timeout, &mut |context| -> Poll<()> {
             future.as_mut().poll(context).map(|value| result = Some(value))
         });

@@ -29,7 +29,8 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
     assert_eq!(member_ids(&answer), ["10.0.0.1:80", "10.0.0.2:81"]);
     assert_eq!(answer.header("X-Consul-Knownleader"), Some("true"));
     assert_eq!(answer.header("X-Consul-Lastcontact"), Some("0"));
-    let (health, entry) = (&answer.json()[0], &agent.get("/v1/catalog/service/web").json()[0]);
+    let health = &answer.json()[0];
+    let entry = &agent.get("/v1/catalog/service/web").json()[0];
     for (field, expected) in [
         ("Address", json!("10.0.0.1")),
         ("Port", json!(80)),
@@ -58,8 +59,10 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
 #[test]
 fn a_blocking_query_ends_when_its_own_service_changes_or_its_time_is_up() {
     let (nodes, agent) = node_and_agent(&[]);
-    let (port, web) = (nodes.http_port(0), "/v1/health/service/web");
-    let (absent, all) = (agent.block(web, "5m"), agent.block("/v1/catalog/services", "5m"));
+    let port = nodes.http_port(0);
+    let web = "/v1/health/service/web";
+    let absent = agent.block(web, "5m");
+    let all = agent.block("/v1/catalog/services", "5m");
     agent.wait_blocking(2);
     join(port, "cp", "db", &["10.0.0.9:5432"], &[]);
     assert_eq!(all.answer().json(), json!({ "db": [] }));

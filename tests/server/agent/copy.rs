@@ -162,7 +162,8 @@ fn members_that_do_not_come_back_leave_the_copy_in_the_end() {
 fn the_copy_follows_the_majority_and_a_minority_returns_no_empty_list() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let ports = [0, 1, 2].map(|at| nodes.http_port(at));
-    let (moves, stays) = (Agent::start(&ports[..2], &[]), Agent::start(&ports[..1], &[]));
+    let moves = Agent::start(&ports[..2], &[]);
+    let stays = Agent::start(&ports[..1], &[]);
     join(ports[2], "cp", "web", &WEB[..1], &[]);
     moves.wait_members("web", &WEB[..1]);
     stays.wait_members("web", &WEB[..1]);
@@ -200,7 +201,8 @@ fn a_group_outside_the_prefixes_gets_an_error() {
 
 #[test]
 fn a_group_outside_the_rights_gets_an_error_also_after_they_have_changed() {
-    let (writer, reader) = (Credential::new("writer", &[], &[""]), Credential::new("reader", &["web"], &[]));
+    let writer = Credential::new("writer", &[], &[""]);
+    let reader = Credential::new("reader", &["web"], &[]);
     let node = GuardedNode::start(&[&writer.line, &reader.line]);
     let agents = MODES.map(|mode| {
         node.join(&writer, mode, "web", WEB[0]);

@@ -59,7 +59,8 @@ fn mutate(random: &mut StdRng, valid: &[u8]) -> Vec<u8> {
 
 /// Sends bytes, and returns all that comes back before the agent closes the connection.
 fn exchange(address: SocketAddr, bytes: &[u8], hangs_up: bool) -> Vec<u8> {
-    let (mut socket, mut answer) = (TcpStream::connect(address).unwrap(), Vec::new());
+    let mut socket = TcpStream::connect(address).unwrap();
+    let mut answer = Vec::new();
     socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
     // The agent may have closed the connection already.
     let _ = socket.write_all(bytes);
@@ -97,7 +98,9 @@ fn no_bytes_at_the_dns_port_break_the_agent() {
     let mut marker = query("quorate", RecordType::SOA);
     marker.metadata.id = 0xfedc;
     let marker = marker.to_vec().unwrap();
-    let (mut random, socket, mut buffer) = (StdRng::seed_from_u64(53), agent.udp_socket(), [0; 8_192]);
+    let mut random = StdRng::seed_from_u64(53);
+    let socket = agent.udp_socket();
+    let mut buffer = [0; 8_192];
     let mut codes = BTreeSet::new();
     for round in 0..10_000 {
         let original = valid.choose(&mut random).unwrap();
@@ -154,10 +157,12 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
         ("GET", "agent/health/service/name//a".to_owned(), ""),
         ("GET", format!("session/info/{session}"), ""),
     ];
-    let (mut random, mut statuses) = (StdRng::seed_from_u64(8_500), BTreeSet::new());
+    let mut random = StdRng::seed_from_u64(8_500);
+    let mut statuses = BTreeSet::new();
     for _ in 0..2_000 {
         let (method, path, body) = valid.choose(&mut random).unwrap();
-        let (mut path, mut body) = (path.as_bytes().to_vec(), body.as_bytes().to_vec());
+        let mut path = path.as_bytes().to_vec();
+        let mut body = body.as_bytes().to_vec();
         // Most changes leave the frame of the request whole, so that they reach our own parsers.
         let breaks_frame = random.random_ratio(1, 5);
         let part = if !body.is_empty() && random.random() { &mut body } else { &mut path };

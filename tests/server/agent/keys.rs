@@ -93,7 +93,8 @@ fn a_cas_that_is_overtaken_after_its_read_changes_nothing() {
     let relay = Relay::start(nodes.http_port(0));
     for mode in MODES {
         let flags = ["--mode", mode, "--timeout-ms", "5000"];
-        let (slow, fast) = (Agent::start(&[relay.port], &flags), Agent::start(&[nodes.http_port(0)], &flags));
+        let slow = Agent::start(&[relay.port], &flags);
+        let fast = Agent::start(&[nodes.http_port(0)], &flags);
         // In the last two cases the key has its old value again, and only its index differs.
         for (method, values) in
             [("DELETE", &["new"][..]), ("PUT", &["new"]), ("DELETE", &["new", "old"]), ("PUT", &["new", "old"])]
@@ -171,7 +172,8 @@ fn a_blocking_read_fails_when_its_agent_is_cut_off_unless_it_is_stale() {
     let healthy = Agent::start(&[nodes.http_port(0)], &[]);
     // Going from one silent server to the next must not begin the 5 s anew.
     let agents = MODES.map(|mode| Agent::start(&[relay.port; 3], &["--mode", mode]));
-    let (confirmed, stale) = (healthy.block("/v1/kv/a", "5m"), agents[0].block("/v1/kv/a?stale", "5m"));
+    let confirmed = healthy.block("/v1/kv/a", "5m");
+    let stale = agents[0].block("/v1/kv/a?stale", "5m");
     let waiting = agents.each_ref().map(|agent| agent.block("/v1/kv/a", "5m"));
     agents[0].wait_blocking(2);
     agents[1].wait_blocking(1);
@@ -206,7 +208,8 @@ fn a_blocking_read_fails_when_its_server_is_paused_or_in_a_minority() {
 
 #[test]
 fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agent() {
-    let (own, team) = (Credential::new("agent", &[], &[""]), Credential::new("team", &["shared/"], &["team/"]));
+    let own = Credential::new("agent", &[], &[""]);
+    let team = Credential::new("team", &["shared/"], &["team/"]);
     let node = GuardedNode::start(&[&own.line, &team.line]);
     let agent = node.agent(&own, &[]);
     let by = |credential: &Credential, call: &str| {
@@ -247,7 +250,8 @@ fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agen
 
 #[test]
 fn callers_do_not_write_under_the_certificate_of_the_agent() {
-    let (dir, authority) = (temporary(), Authority::new());
+    let dir = temporary();
+    let authority = Authority::new();
     let ca = authority.file(dir.path(), "ca").display().to_string();
     let [server, own] = ["server", "own"].map(|file| authority.issue(dir.path(), file, "localhost"));
     let flags = ["--tls-cert", &server.cert, "--tls-key", &server.key, "--tls-client-ca", &ca];

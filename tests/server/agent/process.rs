@@ -17,7 +17,8 @@ use crate::nodes::{Nodes, free_port, quorate, stderr};
 #[test]
 fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
     let (_nodes, agent) = node_and_agent(&["--allow-host", "agent.example.com"]);
-    let (large, binary) = ("x".repeat(17_000), "\0".repeat(13_000));
+    let large = "x".repeat(17_000);
+    let binary = "\0".repeat(13_000);
     for (call, body, status, text) in [
         ("PUT /v1/agent/service/register", "{}", 400, "Missing service name"),
         ("PUT /v1/catalog/register", "{}", 501, "quorate run --check"),
@@ -101,7 +102,8 @@ fn an_agent_lives_before_its_servers_and_is_ready_once_it_has_a_copy() {
 
 #[test]
 fn an_agent_that_cannot_start_says_which_flag_to_change() {
-    let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+    let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     let [tcp_taken, udp_taken] = [tcp.local_addr(), udp.local_addr()].map(|address| address.unwrap().to_string());
     for (flags, code, text) in [
         (&["--consul", &tcp_taken][..], 3, "pass --consul off"),
@@ -144,7 +146,8 @@ fn sigterm_and_sigint_end_an_agent_with_0_and_sighup_does_not_end_it() {
 
 #[test]
 fn beside_dev_an_agent_needs_no_endpoints_and_its_default_ports_are_consuls_on_loopback() {
-    let (dir, port) = (temporary(), free_ports());
+    let dir = temporary();
+    let port = free_ports();
     let _dev = Dev::start(&dir, port, &["--nodes", "1"]);
     let agent = Agent::spawn(command(&[], &[]).env("QUORATE_DEV_PORT", port.to_string()));
     join(port, "cp", "web", &["10.0.0.1:80"], &[]);

@@ -62,7 +62,8 @@ fn a_session_is_a_lease_of_twice_its_ttl_and_its_lock_delay_that_only_a_server_r
     assert_eq!(json!([info["TTL"], info["LockDelay"], info["Behavior"]]), json!(["10s", 1_000_000, "delete"]));
 
     until("a second of the lease has passed", || left(&usual) < 134_000);
-    let (renew, began) = (format!("PUT /v1/session/renew/{usual}"), Instant::now());
+    let renew = format!("PUT /v1/session/renew/{usual}");
+    let began = Instant::now();
     assert_eq!(agent.call(&renew, "").json()[0]["ID"], usual);
     assert!(left(&usual) + began.elapsed().as_millis() as u64 >= 134_900);
     nodes.kill(0);

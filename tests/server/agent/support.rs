@@ -79,7 +79,8 @@ impl Agent {
 
     /// Returns a metric, by its name and labels after `quorate_agent_`.
     pub fn metric(&self, name: &str) -> Option<u64> {
-        let (text, name) = (self.get("/metrics").body, format!("quorate_agent_{name} "));
+        let text = self.get("/metrics").body;
+        let name = format!("quorate_agent_{name} ");
         text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
     }
 
@@ -188,7 +189,8 @@ impl Agent {
     }
 
     pub fn by_udp(&self, query: &Message) -> Message {
-        let (socket, mut bytes) = (self.udp_socket(), vec![0; 1 << 16]);
+        let socket = self.udp_socket();
+        let mut bytes = vec![0; 1 << 16];
         socket.send(&query.to_vec().unwrap()).unwrap();
         let len = socket.recv(&mut bytes).unwrap();
         assert!(len <= usize::from(query.max_payload()), "{len} bytes");

@@ -15,7 +15,8 @@ async fn messages_cross_nodes_and_an_inbox_outlives_its_node() {
     let all = client(urls.iter().map(String::as_str));
     let last = client([urls[2].as_str()]);
     for mode in Mode::ALL {
-        let (all, last) = (all.with_mode(mode), last.with_mode(mode));
+        let all = all.with_mode(mode);
+        let last = last.with_mode(mode);
         let mut inbox = all.inbox("a").unwrap();
         inbox.opened().await.unwrap();
         all.register("n", "a").send().await.unwrap();

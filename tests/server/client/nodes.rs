@@ -131,7 +131,8 @@ async fn tls_proxy(authority: &Authority, to: u16, needs_client_certificate: boo
 #[tokio::test(flavor = "multi_thread")]
 async fn only_servers_with_a_certificate_from_the_roots_are_trusted() {
     let nodes = Nodes::start(1, &[]);
-    let (authority, other_authority) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let other_authority = Authority::new();
     let port = tls_proxy(&authority, nodes.http_port(0), false).await;
     let build = |url: String, roots: &Authority| {
         Client::builder().endpoints([url]).tls_roots(roots.issuer.pem()).timeout(TIMEOUT).build().unwrap()

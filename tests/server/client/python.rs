@@ -59,9 +59,12 @@ fn the_python_client_is_as_available_as_the_ap_servers() {
 #[test]
 fn the_python_client_shows_its_token_and_certificate() {
     let dir = temporary();
-    let (authority, clients) = (Authority::new(), Authority::new());
-    let (ca, client_ca) = (authority.file(dir.path(), "ca"), clients.file(dir.path(), "clients"));
-    let (files, own) = (authority.issue(dir.path(), "http", "localhost"), clients.issue(dir.path(), "own", "client"));
+    let authority = Authority::new();
+    let clients = Authority::new();
+    let ca = authority.file(dir.path(), "ca");
+    let client_ca = clients.file(dir.path(), "clients");
+    let files = authority.issue(dir.path(), "http", "localhost");
+    let own = clients.issue(dir.path(), "own", "client");
     let (token, line) = new_credential(&["tests", "--write", "test/"]);
     let credentials = dir.path().join("credentials");
     fs::write(&credentials, line).unwrap();

@@ -52,7 +52,8 @@ impl Site {
     fn add(&mut self, count: usize, ports: &[u16]) -> BTreeSet<String> {
         let numbers = self.services.len()..self.services.len() + count;
         let start = |number: usize| {
-            let (program, member) = (PROGRAMS[number % PROGRAMS.len()], format!("10.0.0.{number}:80"));
+            let program = PROGRAMS[number % PROGRAMS.len()];
+            let member = format!("10.0.0.{number}:80");
             let mut service = Service::start(program, member.clone(), ports, self.ttl, self.nodes.dir.path());
             until(&format!("{member} sees itself"), || {
                 service.assert_runs();
@@ -124,7 +125,8 @@ fn a_server_that_is_cut_off_takes_no_service_away() {
     let Some(mut site) = Site::with_services(10) else { return };
     // The first endpoint of every service.
     site.nodes.cut_off(0);
-    let (cut, mut polls) = (Instant::now(), 0);
+    let cut = Instant::now();
+    let mut polls = 0;
     while cut.elapsed() < Duration::from_secs(60) {
         let answering = site.poll();
         assert!(answering.ends_with(&[1, 2, 3, 4]), "only {answering:?} answer after {:?}", cut.elapsed());
@@ -189,7 +191,8 @@ fn a_majority_that_forms_without_the_server_of_the_services_has_them_before_it_i
 #[ignore = "long: two minutes"]
 fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
     let Some(mut site) = Site::new(10) else { return };
-    let (ports, sides) = (site.ports(), [0..2, 2..SERVERS]);
+    let ports = site.ports();
+    let sides = [0..2, 2..SERVERS];
     // Every service has all endpoints in one order, and reaches those of the other side by a
     // network.
     let networks = [Network::to(&ports[2..]), Network::to(&ports[..2])];

@@ -55,7 +55,8 @@ impl Candidate {
         file: &Path,
         has_flaw: bool,
     ) -> Self {
-        let (network, output) = (Network::to(servers), LogPipe::open());
+        let network = Network::to(servers);
+        let output = LogPipe::open();
         let urls = network.ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
         let mut command = command(program, worker.is_some(), file.parent().unwrap());
         if let Some((recipe, number)) = worker {

@@ -18,7 +18,9 @@ pub fn parse(line: &str) -> (u64, &str) {
 
 /// Returns the number of old tokens that were allowed, or describes the first one that is not.
 pub fn judge(file: &str, mut allowances: Vec<Allowance>) -> Result<usize, String> {
-    let (mut offset, mut newest, mut allowed) = (0, (0, ""), 0);
+    let mut offset = 0;
+    let mut newest = (0, "");
+    let mut allowed = 0;
     for line in file.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
         let (token, program) = parse(line);
         if token > newest.0 {

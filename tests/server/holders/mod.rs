@@ -106,7 +106,8 @@ impl Run {
     /// Waits until a program writes a line with a token above this one. Returns the token and the
     /// candidate.
     fn wait_for_work(&mut self, above: u64) -> (u64, usize) {
-        let (from, mut found) = (self.len(), None);
+        let from = self.len();
+        let mut found = None;
         until("somebody works", || {
             self.candidates.iter_mut().for_each(Candidate::restart_if_ended);
             let text = fs::read_to_string(&self.file).unwrap();
@@ -127,7 +128,8 @@ impl Run {
 
     /// Sends a request to one server after the other, until it succeeds.
     fn call(&self, method: &str, path: &str, body: &str) -> serde_json::Value {
-        let (mut servers, mut answer) = ((0..SERVERS).cycle(), None);
+        let mut servers = (0..SERVERS).cycle();
+        let mut answer = None;
         until(&format!("{method} {path} succeeds"), || {
             let port = self.nodes.http_port(servers.next().unwrap());
             answer = http(port, method, path, body).ok().filter(|answer| answer.status < 300 || answer.status == 404);
@@ -140,13 +142,15 @@ impl Run {
     /// reaches the servers meanwhile, so that each program has its turn.
     fn disturb_holder(&mut self, fault_of: impl FnOnce(Program) -> HolderFault) {
         let (token, at) = self.wait_for_work(0);
-        let (program, next) = (self.candidates[at].program, (at + 1) % self.candidates.len());
+        let program = self.candidates[at].program;
+        let next = (at + 1) % self.candidates.len();
         let fault = fault_of(program);
         println!("byte {}: {fault:?} of {program:?}, token {token}", self.len());
         for (index, candidate) in self.candidates.iter().enumerate() {
             candidate.network.set_cut(index != at && index != next);
         }
-        let (holder, from) = (&self.candidates[at], self.len());
+        let holder = &self.candidates[at];
+        let from = self.len();
         // A worker under `lock` must end without any help from its process group.
         let is_alone = program == Program::Lock && *[true, false].choose(&mut self.random).unwrap();
         let signal = |signal| if is_alone { holder.job.signal(signal) } else { holder.job.signal_group(signal) };

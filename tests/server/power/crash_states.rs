@@ -77,7 +77,8 @@ impl TestNode {
         for (at, event) in events.iter().enumerate() {
             if let Event::Sync { kind, .. } = event {
                 for number in (0..crashes.len()).filter(|number| crashes[*number] == at) {
-                    let (survival, seed) = (Survival::draw(&mut self.random), self.random.random());
+                    let survival = Survival::draw(&mut self.random);
+                    let seed = self.random.random();
                     self.check(&state, survival, seed).map_err(|failure| format!("before {kind:?}, {failure}"))?;
                     coverage.add(kind.clone());
                     if number == 0 {
@@ -102,7 +103,8 @@ impl TestNode {
         assert!(written > last && self.nodes.end(0).success(), "{}", self.nodes.log(0));
 
         let events = self.recorder.take_events();
-        let (modelled, real) = (state.after(&events).disk, self.read_files());
+        let modelled = state.after(&events).disk;
+        let real = self.read_files();
         let differences = modelled.differences(&real);
         assert!(differences.is_empty(), "the recording does not explain the content of {differences:?}");
         Ok(events)
@@ -176,7 +178,8 @@ impl Drop for TestNode {
 }
 
 fn run_seed(seed: u64, flags: &[&str], coverage: &mut Coverage) -> Result<(), String> {
-    let (mut node, mut state) = (TestNode::new(seed, flags), NodeState::default());
+    let mut node = TestNode::new(seed, flags);
+    let mut state = NodeState::default();
     for round in 1..=ROUNDS {
         state = node.run_round(state, coverage).map_err(|failure| format!("seed {seed}, round {round}: {failure}"))?;
     }
@@ -197,7 +200,8 @@ fn a_power_failure_or_a_kill_before_any_sync_of_the_first_two_starts_loses_nothi
     if !enter_own_mounts() {
         return;
     }
-    let (mut node, mut state) = (TestNode::new(1, &[]), NodeState::default());
+    let mut node = TestNode::new(1, &[]);
+    let mut state = NodeState::default();
     let mut syncs = 0;
     for _ in 0..2 {
         for event in node.record(&state, 1).unwrap() {

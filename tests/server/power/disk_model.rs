@@ -174,7 +174,8 @@ impl DiskModel {
             apply_name_change(&mut names, change);
         }
         for (path, inode) in names {
-            let (path, inode) = (root.join(path), &self.inodes[inode]);
+            let path = root.join(path);
+            let inode = &self.inodes[inode];
             // A file is lost with its directory.
             if !path.parent().unwrap().exists() {
                 continue;
@@ -213,7 +214,8 @@ impl Inode {
         for change in &self.unsynced {
             match change {
                 FileChange::Write { offset, bytes } => {
-                    let (mut from, end) = (*offset, offset + bytes.len() as u64);
+                    let mut from = *offset;
+                    let end = offset + bytes.len() as u64;
                     // The new length may survive without the bytes, which then read as zeros.
                     if end > file.metadata().unwrap().len() && survival.keeps_metadata(random) {
                         file.set_len(end).unwrap();

@@ -62,7 +62,8 @@ fn write(path: &Path) {
 }
 
 fn record() -> Vec<Event> {
-    let (directory, recorder) = (temporary(), Recorder::new());
+    let directory = temporary();
+    let recorder = Recorder::new();
     let data = directory.path().join("1");
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args([TEST, "--exact", "--ignored", "--nocapture"]).env(WRITE_TO, &data).stdout(Stdio::piped());
@@ -92,14 +93,19 @@ fn sled_keeps_a_prefix_of_its_changes_in_every_crash_state() {
     if let Some(path) = std::env::var_os(WRITE_TO) {
         return write(Path::new(&path));
     }
-    let (events, mut random) = (record(), Xoshiro256PlusPlus::seed_from_u64(seeds().next().unwrap()));
+    let events = record();
+    let mut random = Xoshiro256PlusPlus::seed_from_u64(seeds().next().unwrap());
     let is_sync = |event: &Event| matches!(event, Event::Sync { .. });
     let states_per_sync = CRASH_STATES.div_ceil(events.iter().filter(|event| is_sync(event)).count());
-    let (mut disk, mut committed, directory) = (DiskModel::default(), 0, temporary());
-    let (mut states, mut beyond_commit) = (0, 0);
+    let mut disk = DiskModel::default();
+    let mut committed = 0;
+    let directory = temporary();
+    let mut states = 0;
+    let mut beyond_commit = 0;
     for event in &events {
         for _ in (0..states_per_sync).filter(|_| is_sync(event)) {
-            let (root, survival) = (directory.path().join(states.to_string()), Survival::draw(&mut random));
+            let root = directory.path().join(states.to_string());
+            let survival = Survival::draw(&mut random);
             fs::create_dir(&root).unwrap();
             disk.write_crash_state(&root, survival, random.random());
             let last = read_prefix(&root.join("1"));

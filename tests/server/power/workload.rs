@@ -55,13 +55,15 @@ impl Workload {
     /// meanwhile. Stops after so many bytes, or at the first batch whose outcome is unknown.
     /// Returns the number of the last acknowledged batch.
     pub fn write(self, ports: &[u16], mut last: u64, bytes_max: usize, on_acknowledged: impl Fn(u64)) -> u64 {
-        let (mut bytes, mut next_snapshot) = (0, SNAPSHOT_EVERY.min(bytes_max / 2));
+        let mut bytes = 0;
+        let mut next_snapshot = SNAPSHOT_EVERY.min(bytes_max / 2);
         thread::scope(|scope| {
             while bytes < bytes_max {
                 let body = self.body(last + 1);
                 match http(ports[0], "POST", "/v1/cp/batch?timeout_ms=20000", &body).map(|response| response.status) {
                     Ok(200) => {
-                        (last, bytes) = (last + 1, bytes + body.len());
+                        last += 1;
+                        bytes += body.len();
                         on_acknowledged(last);
                     }
                     Ok(429 | 503) => sleep(POLL_PERIOD),
@@ -119,7 +121,8 @@ impl Workload {
 
     /// Returns the batch that wrote each name, or none if the node does not serve.
     fn read_table(self, port: u16) -> Result<Option<BTreeMap<u64, u64>>, String> {
-        let (mut table, mut after) = (BTreeMap::new(), String::new());
+        let mut table = BTreeMap::new();
+        let mut after = String::new();
         loop {
             let response = http(port, "GET", &format!("/v1/cp/names?timeout_ms=500&limit=1000{after}"), "");
             let Some(page) = response.ok().and_then(|response| serde_json::from_str::<Page>(&response.body).ok())

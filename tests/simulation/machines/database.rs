@@ -41,9 +41,16 @@ pub struct DatabaseModel {
 
 impl DatabaseModel {
     pub fn open(disk: &ProcessDisk, path: &Path) -> io::Result<Self> {
-        let (file, bytes) = (disk.open_file(path)?, disk.read(path)?);
-        let (rows, rows_bytes, file_len, unwritten) = Default::default();
-        let model = Self { rows, rows_bytes, has_snapshots: path.ends_with("snap/db"), file, file_len, unwritten };
+        let file = disk.open_file(path)?;
+        let bytes = disk.read(path)?;
+        let model = Self {
+            rows: Default::default(),
+            rows_bytes: Default::default(),
+            has_snapshots: path.ends_with("snap/db"),
+            file,
+            file_len: Default::default(),
+            unwritten: Default::default(),
+        };
         let mut rest = &bytes[..];
         while let Some((change, after)) = next_record(rest) {
             model.change_row(change);
@@ -94,7 +101,9 @@ impl Database for DatabaseModel {
     }
 
     fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>> {
-        let (rows, disk, mut from) = (self.rows.clone(), self.file.disk.clone(), Included(start.to_vec()));
+        let rows = self.rows.clone();
+        let disk = self.file.disk.clone();
+        let mut from = Included(start.to_vec());
         Box::new(std::iter::from_fn(move || {
             let waited = disk.wait_for_device();
             let row = lock(&rows).range((from.clone(), Unbounded)).next().map(copy_row)?;
@@ -115,7 +124,8 @@ impl Database for DatabaseModel {
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
         let change = (key.to_vec(), value.map(Bytes::from));
         let record = postcard::to_stdvec(&change).map_err(io::Error::other)?;
-        let (len, crc) = ((record.len() as u32).to_le_bytes(), crc32c::crc32c(&record).to_le_bytes());
+        let len = (record.len() as u32).to_le_bytes();
+        let crc = crc32c::crc32c(&record).to_le_bytes();
         self.unwritten.borrow_mut().extend([&len[..], &crc, &record].concat());
         self.change_row(change);
         if self.file.disk.is_likely(EARLY_WRITE_ONE_IN) { self.flush() } else { Ok(()) }

@@ -144,7 +144,8 @@ impl Drive {
     }
 
     pub fn cut_power(&self) {
-        let (files, random) = (&mut *lock(&self.files), &mut *lock(&self.random));
+        let files = &mut *lock(&self.files);
+        let random = &mut *lock(&self.random);
         let kept_share = [0.0, 0.5, 0.9][random.random_range(0..3)];
         for inode in &mut files.inodes {
             inode.write_back(|| random.random_bool(kept_share));
@@ -183,7 +184,8 @@ impl ProcessDisk {
     /// Waits while the disk hangs, and for the time that a call takes. A change of the disk's
     /// health also counts for a call under way.
     fn wait(&self, time_ms: impl Fn(DiskState) -> u64) -> io::Result<DiskState> {
-        let (mut states, began) = (self.drive.state.subscribe(), Instant::now());
+        let mut states = self.drive.state.subscribe();
+        let began = Instant::now();
         let state = wait_for(async {
             loop {
                 let state = *states.borrow_and_update();
@@ -274,7 +276,8 @@ impl Disk for ProcessDisk {
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.remove(to)?;
-        let (copy, len) = (SimulatedFile { waits_for_room: false, ..self.open_file(to)? }, self.len(from));
+        let copy = SimulatedFile { waits_for_room: false, ..self.open_file(to)? };
+        let len = self.len(from);
         copy.set_sled_len(len.unwrap_or(0))?;
         copy.write_at(&self.read(from)?, 0)
     }
@@ -351,7 +354,8 @@ impl SimulatedFile {
 
 impl DiskFile for SimulatedFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let (start, end) = (offset as usize, offset as usize + bytes.len());
+        let start = offset as usize;
+        let end = offset as usize + bytes.len();
         self.make_room(self.sled_len().unwrap_or(end as u64))?;
         let inode = &mut lock(&self.disk.drive.files).inodes[self.inode];
         if end > inode.content.len() {

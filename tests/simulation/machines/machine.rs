@@ -238,7 +238,8 @@ impl Machine {
 
 impl Clock for Machine {
     fn wall_ms(&self) -> u64 {
-        let (boot_ms, clock) = (self.boot_ms(), lock(&self.0.clock));
+        let boot_ms = self.boot_ms();
+        let clock = lock(&self.0.clock);
         (clock.true_ms + boot_ms - clock.boot_us / 1_000).saturating_add_signed(EPOCH_MS + clock.skew_ms)
     }
 
@@ -254,7 +255,8 @@ impl Process {
 
     /// Returns the world for a node.
     pub fn world(&self) -> World {
-        let (machine, process) = (self.machine.clone(), self.clone());
+        let machine = self.machine.clone();
+        let process = self.clone();
         let drive = machine.0.drive.clone();
         World {
             network: Arc::new(self.sockets()),

@@ -95,19 +95,18 @@ pub struct Network {
 /// The calls of the stepper, and the faults.
 impl Network {
     pub fn new(seed: u64, trace: Trace) -> Self {
-        let (links, silent, ends, listeners, chosen_ports, timers) = Default::default();
         let random = Random::seed_from_u64(seed);
         Self {
             now_ms: 0,
             latency_ms_max: 1,
-            links,
+            links: Default::default(),
             dns: BTreeMap::new(),
-            silent,
+            silent: Default::default(),
             was_busy: false,
-            ends,
-            listeners,
-            chosen_ports,
-            timers,
+            ends: Default::default(),
+            listeners: Default::default(),
+            chosen_ports: Default::default(),
+            timers: Default::default(),
             random,
             trace,
         }
@@ -181,7 +180,9 @@ impl Network {
     }
 
     fn pass_on(&mut self, from: EndId) {
-        let (to, here, there) = (from ^ 1, self.ends[from].machine, self.ends[from ^ 1].machine);
+        let to = from ^ 1;
+        let here = self.ends[from].machine;
+        let there = self.ends[from ^ 1].machine;
         while let Some(&(due, _)) = self.ends[from].sent.front() {
             if due > self.now_ms {
                 self.timers.insert((due, Timer::Arrival(from)));
@@ -235,7 +236,10 @@ impl Network {
     /// Breaks the connection at one end. The other end learns of it when it sends something.
     fn fail(&mut self, end: EndId, error: ErrorKind) {
         let end = &mut self.ends[end];
-        (end.is_closed, end.error, end.unread, end.sent) = (true, Some(error), BytesMut::new(), VecDeque::new());
+        end.is_closed = true;
+        end.error = Some(error);
+        end.unread = BytesMut::new();
+        end.sent = VecDeque::new();
         wake(&mut end.reader);
         wake(&mut end.writer);
     }
@@ -274,7 +278,8 @@ impl Network {
 
     /// Completes a handshake whose packets have passed.
     pub fn connect(&mut self, from: IpAddr, to: SocketAddr, is_between_peers: bool) -> io::Result<EndId> {
-        let (listener, own) = (self.listeners.get_mut(&to).ok_or(ErrorKind::ConnectionRefused)?, self.ends.len());
+        let listener = self.listeners.get_mut(&to).ok_or(ErrorKind::ConnectionRefused)?;
+        let own = self.ends.len();
         listener.waiting.push_back(own + 1);
         wake(&mut listener.acceptor);
         self.ends.extend([from, to.ip()].map(|machine| End {

@@ -35,7 +35,8 @@ impl Sockets {
     pub async fn dial(&self, to: SocketAddr, is_between_peers: bool) -> io::Result<Socket> {
         loop {
             let round_trip_ms = {
-                let (mut network, there) = (lock(&self.network), to.ip());
+                let mut network = lock(&self.network);
+                let there = to.ip();
                 let passes = network.passes(self.ip, there) && network.passes(there, self.ip);
                 passes.then(|| network.latency_ms(self.ip, there) + network.latency_ms(there, self.ip))
             };
@@ -158,7 +159,8 @@ macro_rules! impl_stream {
     ($($type:ty),*) => {$(
         impl AsyncRead for $type {
             fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-                let (mut network, end) = (lock(&self.socket().network), self.socket().end);
+                let mut network = lock(&self.socket().network);
+                let end = self.socket().end;
                 network.poll_peek(end, cx, buffer).map_ok(|len| network.consume(end, len))
             }
         }

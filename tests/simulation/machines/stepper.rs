@@ -62,7 +62,8 @@ pub struct Ending<T> {
 impl Simulation {
     /// Adds a machine without a process.
     pub fn add_machine(&self, name: &str) -> Machine {
-        let (mut machines, Shared { network, trace, .. }) = (lock(&self.0.machines), &*self.0);
+        let mut machines = lock(&self.0.machines);
+        let Shared { network, trace, .. } = &*self.0;
         let machine = Machine(Arc::new(Hardware {
             name: name.into(),
             ip: Ipv4Addr::new(127, 0, 1, machines.len() as u8).into(),
@@ -120,11 +121,16 @@ impl Simulation {
 /// Runs a test on a machine of its own, whose clock is the true one. The same seed gives the same
 /// run.
 pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Simulation, Process) -> T) -> Ending<T> {
-    let (trace, mut random) = (Trace::default(), Random::seed_from_u64(seed));
+    let trace = Trace::default();
+    let mut random = Random::seed_from_u64(seed);
     let network = Arc::new(Mutex::new(Network::new(random.random(), trace.clone())));
-    let (machines, checks) = Default::default();
-    let simulation =
-        Simulation(Arc::new(Shared { network, machines, checks, random: random.into(), trace: trace.clone() }));
+    let simulation = Simulation(Arc::new(Shared {
+        network,
+        machines: Default::default(),
+        checks: Default::default(),
+        random: random.into(),
+        trace: trace.clone(),
+    }));
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=off,audit=off"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).with_target(false);
     let lines = trace.clone();
@@ -155,7 +161,8 @@ struct RunningProcess {
 
 impl Stepper {
     fn run<T>(&mut self, test: impl AsyncFnOnce(Simulation, Process) -> T) -> Result<T, String> {
-        let (simulation, own) = (self.simulation.clone(), self.simulation.add_machine("test"));
+        let simulation = self.simulation.clone();
+        let own = self.simulation.add_machine("test");
         let own_process = RunningProcess::new(&own, own.new_process());
         let mut test = pin!(test(simulation.clone(), own_process.process.clone()));
         let mut step_ms = 1;
@@ -173,7 +180,8 @@ impl Stepper {
             for machine in &machines {
                 let end_us = end_of_step(machine, step_ms);
                 let mut clock = lock(&machine.0.clock);
-                (clock.boot_us, clock.true_ms) = (end_us, self.now_ms + step_ms);
+                clock.boot_us = end_us;
+                clock.true_ms = self.now_ms + step_ms;
             }
             self.now_ms += step_ms;
             FIRST_PANIC.take().map_or(Ok(()), Err)?;
@@ -216,8 +224,10 @@ fn end_of_step(machine: &Machine, step_ms: u64) -> u64 {
 
 impl RunningProcess {
     fn new(machine: &Machine, process: Process) -> Self {
-        let (polls, seed) = (Arc::new(AtomicU64::new(0)), lock(&machine.0.random).random::<u64>());
-        let (counted, name) = (polls.clone(), machine.0.name.clone());
+        let polls = Arc::new(AtomicU64::new(0));
+        let seed = lock(&machine.0.random).random::<u64>();
+        let counted = polls.clone();
+        let name = machine.0.name.clone();
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)

@@ -21,7 +21,8 @@ struct Record {
 impl Trace {
     pub fn begin_turn(&self, now_ms: u64, machine: &Arc<str>) {
         let mut record = lock(&self.0);
-        (record.now_ms, record.machine) = (now_ms, machine.clone());
+        record.now_ms = now_ms;
+        record.machine = machine.clone();
     }
 
     /// Adds a line about a machine. It ends with the digest so far, so that the traces of two runs

@@ -57,7 +57,9 @@ impl BulkWriter {
 
 /// Adds new names and overwrites old ones in turn, so that the log grows even if the table is full.
 async fn write(cluster: Arc<Cluster>) {
-    let (mut random, mut requests, mut written) = (cluster.simulation.fork(), JoinSet::new(), 0);
+    let mut random = cluster.simulation.fork();
+    let mut requests = JoinSet::new();
+    let mut written = 0;
     let mut last_decided = Instant::now();
     for round in 0_u64.. {
         let batch = if round % 2 == 0 { written.min(BATCHES - 1) } else { random.random_range(0..written.max(1)) };
@@ -71,7 +73,10 @@ async fn write(cluster: Arc<Cluster>) {
         sleep(if last_decided.elapsed() < STORM_AFTER { PERIOD } else { STORM_PERIOD }).await;
         while let Some(Ok((batch, reply))) = requests.try_join_next() {
             match reply {
-                Ok(_) => (written, last_decided) = (written.max(batch + 1), Instant::now()),
+                Ok(_) => {
+                    written = written.max(batch + 1);
+                    last_decided = Instant::now();
+                }
                 Err(CommandError::NotApplied(Cause::Server(FailureReason::Full))) => last_decided = Instant::now(),
                 Err(_) => {}
             }

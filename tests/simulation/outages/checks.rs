@@ -30,8 +30,10 @@ fn registration(name: &Name) -> Action {
 /// enough.
 pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> anyhow::Result<()> {
     let name: Name = format!("probe-{}", cluster.simulation.fork().random::<u32>()).parse()?;
-    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::with_timeout(CALL_TIMEOUT));
-    let (mut action, mut last) = (registration(&name), None);
+    let caller = &cluster.nodes[&id].caller;
+    let options = CallOptions::with_timeout(CALL_TIMEOUT);
+    let mut action = registration(&name);
+    let mut last = None;
     let writing = async {
         while let Err(error) = caller.call(Call::execute(Mode::Cp, &action), &options).await {
             if may_be_full && error == CommandError::NotApplied(Cause::Server(FailureReason::Full)) {
@@ -49,13 +51,16 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
 /// and that it is unsure for long enough after it has lacked a majority. Returns the first failure.
 pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) -> anyhow::Error {
     let action = registration(&format!("probe-{id}").parse().unwrap());
-    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::with_timeout(CALL_TIMEOUT));
-    let (mut served, mut had_majority) = (Instant::now(), Instant::now());
+    let caller = &cluster.nodes[&id].caller;
+    let options = CallOptions::with_timeout(CALL_TIMEOUT);
+    let mut served = Instant::now();
+    let mut had_majority = Instant::now();
     // The last process that was seen to serve in a minority, and when.
     let mut in_minority = None;
     loop {
         sleep(WATCH_PERIOD).await;
-        let (before, sent) = (health.borrow()[&id].clone(), Instant::now());
+        let before = health.borrow()[&id].clone();
+        let sent = Instant::now();
         let reply = caller.call(Call::execute(Mode::Ap, &action), &options).await;
         let now = health.borrow()[&id].clone();
 
@@ -88,9 +93,11 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) 
 /// Checks all the time that a node's process lives, and keeps within its memory and its disk.
 /// Returns the first failure.
 pub async fn watch_limits(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth, memory: usize) -> anyhow::Error {
-    let (node, budget) = (&cluster.nodes[&id], Budget::new(memory));
+    let node = &cluster.nodes[&id];
+    let budget = Budget::new(memory);
     // A follower may have the backlog of a former leader beside that of the present one.
-    let (log_max, table_max) = (budget.log_cache() + 2 * BACKLOG_BYTES_MAX, budget.table() + 2 * BACKLOG_BYTES_MAX);
+    let log_max = budget.log_cache() + 2 * BACKLOG_BYTES_MAX;
+    let table_max = budget.table() + 2 * BACKLOG_BYTES_MAX;
     loop {
         sleep(POLL_PERIOD).await;
         let health = health.borrow()[&id].clone();
@@ -101,7 +108,8 @@ pub async fn watch_limits(cluster: Arc<Cluster>, id: NodeId, health: ClusterHeal
             return anyhow!("a node has filled its own disk: node {id}");
         }
         let Some(insight) = node.insight() else { continue };
-        let (log, table) = (insight.log_bytes, insight.table.bytes());
+        let log = insight.log_bytes;
+        let table = insight.table.bytes();
         if log > log_max || table > table_max {
             return anyhow!(
                 "a node is above its memory budget: node {id} has a log of {log} and a table of {table} bytes"

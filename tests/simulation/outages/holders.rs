@@ -34,7 +34,8 @@ pub async fn hold_in_cp(cluster: Arc<Cluster>, lease: LeaseId) -> anyhow::Error 
     let mut keep_alives = JoinSet::new();
     loop {
         for node in cluster.nodes.values() {
-            let (caller, lease) = (node.caller.clone(), lease.clone());
+            let caller = node.caller.clone();
+            let lease = lease.clone();
             keep_alives.spawn(async move {
                 caller
                     .call(Call::keep_alive(Mode::Cp, &lease, &[], &[]), &CallOptions::with_timeout(CALL_TIMEOUT))
@@ -58,7 +59,8 @@ pub async fn hold_in_ap(
     mut health: ClusterHealth,
     mut random: Random,
 ) -> anyhow::Error {
-    let (mut node, options) = (first, CallOptions::with_timeout(KEEP_ALIVE_PERIOD));
+    let mut node = first;
+    let options = CallOptions::with_timeout(KEEP_ALIVE_PERIOD);
     let mut held: Option<(LeaseId, Token, Instant)> = None;
     for round in 0.. {
         sleep(KEEP_ALIVE_PERIOD).await;
@@ -89,7 +91,8 @@ pub async fn hold_in_ap(
 
 /// Registers a name of `ap` under a new lease.
 async fn claim(cluster: &Cluster, node: NodeId, name: &str) -> Option<(LeaseId, Token)> {
-    let (caller, options) = (&cluster.nodes[&node].caller, CallOptions::with_timeout(KEEP_ALIVE_PERIOD));
+    let caller = &cluster.nodes[&node].caller;
+    let options = CallOptions::with_timeout(KEEP_ALIVE_PERIOD);
     let created = caller.call(Call::execute(Mode::Ap, &creation(None)), &options).await.ok()?;
     let Outcome::LeaseCreated { lease, .. } = created.value else { return None };
     let register = Action::register(name.parse().ok()?, "holder".parse().ok()?, Meta::empty(), Some(lease.clone()));

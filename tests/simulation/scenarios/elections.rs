@@ -124,7 +124,8 @@ fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let cases = Mode::ALL.map(async |mode| {
             let client = client(&nodes, mode);
-            let (room, ttl) = (Group::new(&client, "room").unwrap(), Duration::from_secs(3));
+            let room = Group::new(&client, "room").unwrap();
+            let ttl = Duration::from_secs(3);
             let listed = async || client.membership("room", "alice").await.unwrap();
             let tab = async |meta: &str| {
                 let (client, events) = nodes.client_with_events(&[nodes.url(1)], mode);

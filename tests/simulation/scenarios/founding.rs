@@ -210,7 +210,8 @@ async fn cluster_of(nodes: &Nodes) -> String {
 fn one_peer_cannot_convince_a_node_that_it_was_removed() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let (nine, cluster) = (simulation.add_machine("node 9"), cluster_of(&nodes).await);
+        let nine = simulation.add_machine("node 9");
+        let cluster = cluster_of(&nodes).await;
         // It is honest until it is a member.
         let seeds = nodes.nodes.values().map(|node| node.peer_address().to_string()).collect::<Vec<_>>();
         nine.start(|process| async move {

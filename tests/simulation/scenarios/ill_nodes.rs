@@ -74,7 +74,8 @@ fn c14_at_a_round_trip_of_250_ms_a_leader_stays_and_serves_and_is_replaced() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         create_lease(&nodes).await;
-        let (old, term) = (nodes.leader_known_to(1).await, nodes.status(1).await["term"].clone());
+        let old = nodes.leader_known_to(1).await;
+        let term = nodes.status(1).await["term"].clone();
         let delay = (1..=3).flat_map(|from| (1..=3).map(move |to| ((from, to), 125))).collect();
         nodes.set_links(&BrokenLinks { delay, ..BrokenLinks::default() });
         for id in 1..=3 {

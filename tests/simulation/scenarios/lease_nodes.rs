@@ -29,7 +29,8 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let old = nodes.leader_known_to(1).await;
-        let (lease, through) = (lease(&nodes, old, "cp", TTL, &["x"]).await, old % 3 + 1);
+        let lease = lease(&nodes, old, "cp", TTL, &["x"]).await;
+        let through = old % 3 + 1;
         let keep_alive_for = async |time: Duration| {
             let began = Instant::now();
             while began.elapsed() < time {
@@ -55,7 +56,8 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
 fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let (left, kept) = (lease(&nodes, 1, "ap", TTL, &["left"]).await, lease(&nodes, 1, "ap", TTL, &["x"]).await);
+        let left = lease(&nodes, 1, "ap", TTL, &["left"]).await;
+        let kept = lease(&nodes, 1, "ap", TTL, &["x"]).await;
         let shown_by = async |name: &str| {
             let mut count = 0;
             for id in [2, 3] {
@@ -150,7 +152,8 @@ fn c1_all_that_a_lease_holds_ends_in_one_revision_on_every_watch() {
         for at in 1..=3 {
             let mut stream = nodes.open(at, "/v1/cp/watch?after=0", &[]).await;
             assert_eq!(stream.status(), 200, "{}", stream.head);
-            let (mut granted, mut ended) = (0, Vec::new());
+            let mut granted = 0;
+            let mut ended = Vec::new();
             while ended.is_empty() {
                 let event = timeout(SOON, stream.next()).await.unwrap().expect("the stream goes on");
                 if event.event != "change" {

@@ -93,8 +93,12 @@ async fn remove(nodes: &Nodes, through: NodeId, id: NodeId) {
 fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_linearizable() {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 3).await;
-        let (callers, succeeded, is_over) = Default::default();
-        let load = Load { callers, recorder: Recorder::start(), succeeded, is_over };
+        let load = Load {
+            callers: Default::default(),
+            recorder: Recorder::start(),
+            succeeded: Default::default(),
+            is_over: Default::default(),
+        };
         load.send_to(&nodes, &[1, 2, 3]);
         let changes = async {
             let all = [1, 2, 3, nodes.join(), nodes.join()];
@@ -125,7 +129,8 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
 fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 3).await;
-        let (follower, four) = (nodes.leader_known_to(1).await % 3 + 1, nodes.join());
+        let follower = nodes.leader_known_to(1).await % 3 + 1;
+        let four = nodes.join();
         let cut = [(four, follower), (follower, four)].into();
         nodes.set_links(&quorate_referee::BrokenLinks { cut, ..Default::default() });
         nodes.wait_unready(four, &format!("reaches the member at {}", nodes.nodes[&follower].peer_address())).await;

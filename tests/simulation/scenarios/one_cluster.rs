@@ -36,7 +36,10 @@ async fn strays(simulation: &Simulation, test: &Process) -> Nodes {
     let nodes = Nodes::unstarted(simulation, test, 3, |_| {});
     nodes.disable_raft_checks();
     for id in 1..=3 {
-        nodes.start_with(id, |config| (config.seeds, config.bootstrap_expect) = (Vec::new(), None));
+        nodes.start_with(id, |config| {
+            config.seeds = Vec::new();
+            config.bootstrap_expect = None;
+        });
         nodes.wait_ready(id).await;
         nodes.kill(id);
     }
@@ -109,7 +112,10 @@ fn t8_all_nodes_find_each_other_by_dns_after_their_ip_addresses_have_changed() {
         for id in 1..=3 {
             nodes.machine(id).cut_power();
             nodes.replace_disk(id + 3, Some(nodes.machine(id).copy_disk()));
-            nodes.start_with(id + 3, |config| (config.name, config.peer) = (None, "0.0.0.0:7501".parse().unwrap()));
+            nodes.start_with(id + 3, |config| {
+                config.name = None;
+                config.peer = "0.0.0.0:7501".parse().unwrap();
+            });
         }
         nodes.set_dns(4..=6);
         wait_for_one_cluster(&nodes, &[4, 5, 6]).await;
@@ -212,7 +218,10 @@ fn t11_a_cluster_of_one_waits_while_dns_has_only_its_own_address() {
     simulated(async |simulation, test| {
         let nodes = strays(&simulation, &test).await;
         nodes.set_dns([1]);
-        nodes.start_with(1, |config| (config.seeds, config.bootstrap_expect) = (vec!["registry:7501".into()], None));
+        nodes.start_with(1, |config| {
+            config.seeds = vec!["registry:7501".into()];
+            config.bootstrap_expect = None;
+        });
         nodes.wait_unready(1, "its seeds lead to only 1").await;
     });
 }

@@ -54,7 +54,8 @@ fn after_a_restart_of_all_servers_everything_is_back_and_a_watch_reports_only_th
         let held = election("holder").campaign().await.unwrap();
         let first_token = held.token();
         let attempts = Arc::new(AtomicUsize::new(0));
-        let (rival, counter) = (election("rival"), attempts.clone());
+        let rival = election("rival");
+        let counter = attempts.clone();
         let rival =
             tokio::spawn(
                 async move { rival.campaign_reporting(|_| _ = counter.fetch_add(1, Ordering::Relaxed)).await },
@@ -87,8 +88,10 @@ fn a_revoke_stops_only_a_holder_that_never_registers_again() {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let (client, mut events) = nodes.client_with_events(&[nodes.url(1)], Mode::Ap);
         let election = |name: &str| Election::new(&client, name, "a").unwrap().ttl(Duration::from_secs(6));
-        let (held, single) = (election("job").try_now().await.unwrap(), election("lock").single_grant());
-        let (revoked, single) = (held.lease().id(), single.try_now().await.unwrap());
+        let held = election("job").try_now().await.unwrap();
+        let single = election("lock").single_grant();
+        let revoked = held.lease().id();
+        let single = single.try_now().await.unwrap();
         for lease in [&revoked, &single.lease().id()] {
             client.revoke_lease(lease).await.unwrap();
         }
@@ -107,7 +110,8 @@ fn a_revoke_stops_only_a_holder_that_never_registers_again() {
 fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
-        let (proxy, direct) = (nodes.proxy(1).await, client(&nodes, &[nodes.url(1)]));
+        let proxy = nodes.proxy(1).await;
+        let direct = client(&nodes, &[nodes.url(1)]);
         let (client, mut events) = nodes.client_with_events(&[&proxy.url], Mode::Ap);
         let lease = client.lease(Duration::from_secs(4)).await.unwrap();
         for name in ["kept", "taken"] {
@@ -181,7 +185,8 @@ fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let hanging = nodes.cut_proxy(1).await.url;
         let urls = [nodes.url(1), &hanging, nodes.url(2)];
-        let (alone, majority) = (client(&nodes, &urls[..1]), client(&nodes, &[nodes.url(3)]).with_acks(2));
+        let alone = client(&nodes, &urls[..1]);
+        let majority = client(&nodes, &[nodes.url(3)]).with_acks(2);
         let mut inbox = client(&nodes, &urls).inbox("a").unwrap();
         inbox.opened().await.unwrap();
         let mut watch = alone.watch(Filter::default());
@@ -209,7 +214,8 @@ fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
 fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_heal() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let (minority, majority) = (client(&nodes, &[nodes.url(1)]), client(&nodes, &[nodes.url(2)]));
+        let minority = client(&nodes, &[nodes.url(1)]);
+        let majority = client(&nodes, &[nodes.url(2)]);
         let to_majority = nodes.cut_proxy(2).await;
         let first = client(&nodes, &[nodes.url(1), &to_majority.url]).with_acks(3);
         let first = Election::new(&first, "job", "a").unwrap().ttl(Duration::from_secs(4)).try_now().await.unwrap();
@@ -247,7 +253,8 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
 fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let (minority, majority) = (client(&nodes, &[nodes.url(1)]), client(&nodes, &[nodes.url(2)]).with_acks(2));
+        let minority = client(&nodes, &[nodes.url(1)]);
+        let majority = client(&nodes, &[nodes.url(2)]).with_acks(2);
         let to_majority = nodes.cut_proxy(2).await;
         nodes.cut_off(1);
         let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);

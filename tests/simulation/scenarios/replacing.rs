@@ -46,7 +46,8 @@ fn t10_each_node_replaces_itself_in_turn_but_only_after_its_silence() {
     simulated(async |simulation, test| {
         let nodes = start(&simulation, &test).await;
         for id in 1..=3 {
-            let (other, before) = (id % 3 + 1, members(&nodes, id).await);
+            let other = id % 3 + 1;
+            let before = members(&nodes, id).await;
             nodes.wipe(id);
             nodes.start(id);
             sleep(SILENCE / 2).await;

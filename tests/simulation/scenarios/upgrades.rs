@@ -41,7 +41,8 @@ fn v2_a_cluster_goes_up_back_and_up_again_and_then_there_is_no_way_back() {
 
 fn go_up_back_and_up_again(old: u16, new: u16) {
     simulated(async |simulation, test| {
-        let (nodes, mut names) = (Nodes::unstarted(&simulation, &test, 3, move |it| it.versions.max = old), Vec::new());
+        let nodes = Nodes::unstarted(&simulation, &test, 3, move |it| it.versions.max = old);
+        let mut names = Vec::new();
         nodes.start_and_wait().await;
         assert_eq!(upgrade(&nodes).await.body, format!(r#"{{"cluster_version":{old},"raised":false}}"#) + "\n");
         for version in [new, old, new] {

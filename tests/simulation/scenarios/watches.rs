@@ -120,12 +120,14 @@ async fn present_position(nodes: &Nodes, mode: &str) -> String {
 #[test]
 fn c10_a_position_of_another_cluster_is_answered_with_resync() {
     simulated(async |simulation, test| {
-        let (old, new) = (Nodes::new(&simulation, &test, 1).await, Nodes::new(&simulation, &test, 1).await);
+        let old = Nodes::new(&simulation, &test, 1).await;
+        let new = Nodes::new(&simulation, &test, 1).await;
         for at in 0..5 {
             register(&old, 1, &format!("old{at}")).await;
         }
         assert_eq!(old.call(1, "PUT", "/v1/ap/names/old", r#"{"owner":"a"}"#).await.status, 201);
-        let (position, ap_position) = (present_position(&old, "cp").await, present_position(&old, "ap").await);
+        let position = present_position(&old, "cp").await;
+        let ap_position = present_position(&old, "ap").await;
         let mut ap = open(&new, 1, "/v1/ap/watch", &[("Last-Event-ID", &ap_position)]).await;
         let status = async |nodes: &Nodes, path: String| nodes.call(1, "GET", &path, "").await.status;
         // The new cluster is behind the position, and then ahead of it.
@@ -170,7 +172,8 @@ fn a10_a_watch_of_ap_resumes_only_at_the_process_where_it_began() {
 #[test]
 fn a_client_that_watches_from_a_list_notices_a_cluster_that_was_built_anew() {
     simulated(async |simulation, test| {
-        let (old, new) = (Nodes::new(&simulation, &test, 1).await, Nodes::new(&simulation, &test, 1).await);
+        let old = Nodes::new(&simulation, &test, 1).await;
+        let new = Nodes::new(&simulation, &test, 1).await;
         register(&old, 1, "old").await;
         for at in 0..3 {
             register(&new, 1, &format!("new{at}")).await;

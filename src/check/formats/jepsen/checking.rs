@@ -196,7 +196,8 @@ impl JepsenHistory {
             }
             _ => return found.states_before.iter().map(short).collect(),
         };
-        let (spec, unseen) = (RegisterSpec::of(&calls), format!("{:?}", RegisterState::Unseen));
+        let spec = RegisterSpec::of(&calls);
+        let unseen = format!("{:?}", RegisterState::Unseen);
         let mut states: BTreeMap<_, _> = found
             .states_before
             .iter()

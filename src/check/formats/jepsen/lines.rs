@@ -44,7 +44,9 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
     let mut in_error = false;
     // After the last event, a log may repeat events in its analysis, or begin another run.
     let mut must_be_last: Option<FormatError> = None;
-    let (mut last_event, mut may_have_ended, mut is_complete) = (0, false, false);
+    let mut last_event = 0;
+    let mut may_have_ended = false;
+    let mut is_complete = false;
     let mut crashed = HashSet::new();
     let prefix = event_prefix(text);
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
@@ -77,7 +79,9 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
         if format == LineFormat::Log && line[..line.len() - said.len()].matches("INFO").count() > 1 {
             return Err(error("this event follows the beginning of a line that is cut off"));
         }
-        (last_event, may_have_ended, is_complete) = (number, false, false);
+        last_event = number;
+        may_have_ended = false;
+        is_complete = false;
         if is_nemesis(columns.process) {
             in_error = true;
             continue;
@@ -194,7 +198,8 @@ impl<'a> Columns<'a> {
         // Between tabs, the name of a process may have spaces.
         let (process, rest) = text.split_once('\t').filter(|(first, _)| !first.contains(" :")).unwrap_or(word(text));
         let (kind, rest) = word(rest);
-        let (process, kind) = (process.trim(), Kind::parse(kind.strip_prefix(':')?)?);
+        let process = process.trim();
+        let kind = Kind::parse(kind.strip_prefix(':')?)?;
         // The line of a map, as in `{:type :ok`, is no event.
         let in_map = process.ends_with(":type");
         (!process.is_empty() && !in_map).then_some(Self { process, kind, rest })

@@ -25,7 +25,9 @@ pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), Forma
         |error: EdnError| FormatError::at(text, error.at, format!("{}. Mend or remove this event", error.message));
     let mut reader = EdnReader::new(text);
     let inside = reader.open().map_err(unreadable)?;
-    let (mut line, mut counted, mut last_index) = (1, 0, None);
+    let mut line = 1;
+    let mut counted = 0;
+    let mut last_index = None;
     while !(inside && reader.close().map_err(unreadable)?) {
         let Some((at, element)) = reader.next_element().map_err(unreadable)? else {
             let torn = FormatError::new(line, "the history is cut off after this event. Close its bracket");
@@ -56,7 +58,11 @@ fn event(line: usize, mut element: Edn<'_>) -> Result<Option<LogEvent<'_>>, Form
         element = *inner;
     }
     let Edn::Map(entries) = element else { return Err(error("an event must be a map")) };
-    let (mut process, mut kind, mut f, mut key, mut value) = (None, None, None, None, None);
+    let mut process = None;
+    let mut kind = None;
+    let mut f = None;
+    let mut key = None;
+    let mut value = None;
     for (name, content) in entries {
         let field = match name {
             Edn::Keyword("process") => &mut process,

@@ -138,7 +138,8 @@ struct CallLog<'a> {
 impl<'a> CallLog<'a> {
     /// Adds an event. A completion belongs to the last invocation of its process.
     fn push(&mut self, event: LogEvent<'a>) -> Result<(), FormatError> {
-        let (at, next_number) = (self.events, self.processes.len() as u64);
+        let at = self.events;
+        let next_number = self.processes.len() as u64;
         self.events += 1;
         let (number, under_way) = self.processes.entry(event.process.clone()).or_insert((next_number, None));
         let problem = match (event.kind, under_way.take().map(|call| &mut self.calls[call])) {

@@ -42,7 +42,8 @@ pub(super) fn of(
     let invocations = || log.calls.iter().map(|call| &call.invocation);
     let model = model.or_else(|| invocations().find_map(model_of)).unwrap_or(HistoryModel::CasRegister);
     if let Some(event) = invocations().find(|event| !operations(model).contains(&event.f)) {
-        let (f, known) = (short(event.f), operations(model).join(", :"));
+        let f = short(event.f);
+        let known = operations(model).join(", :");
         let fits = |other: &HistoryModel| invocations().all(|event| operations(*other).contains(&event.f));
         let advice = match HistoryModel::ALL.into_iter().find(fits) {
             Some(other) => format!("Pass --model {other}"),
@@ -167,7 +168,8 @@ struct Operand<'e, 'a> {
 
 impl Operand<'_, '_> {
     fn expected(self, what: &str) -> FormatError {
-        let (f, found) = (self.event.f, short(&self.event.value));
+        let f = self.event.f;
+        let found = short(&self.event.value);
         self.event.error(format!("expected {what} for :{f}, found {found}. Mend or remove this call"))
     }
 

@@ -166,7 +166,8 @@ impl ActiveFaults {
 /// Returns the nodes that can learn what `node` does, itself included: each node passes on what it
 /// hears.
 pub fn audience(node: NodeId, heard_by: impl Fn(NodeId) -> BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let (mut known, mut next) = (BTreeSet::from([node]), vec![node]);
+    let mut known = BTreeSet::from([node]);
+    let mut next = vec![node];
     while let Some(from) = next.pop() {
         next.extend(heard_by(from).into_iter().filter(|peer| known.insert(*peer)));
     }

@@ -136,7 +136,8 @@ async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     let restart = async |node: NodeId| (node, within(RESTART_TIMEOUT, run.running.restart(node)).await);
     let mut restarts = nodes.iter().copied().map(restart).collect::<FuturesUnordered<_>>();
-    let (mut failures, mut limit) = (Vec::new(), Duration::MAX);
+    let mut failures = Vec::new();
+    let mut limit = Duration::MAX;
     while let Ok(Some((node, result))) = timeout(limit, restarts.next()).await {
         let Err(error) = result else { continue };
         let StartFailure(last_message) =

@@ -61,7 +61,8 @@ pub async fn carry_out(
         }
     }
     faults.sort_by_key(|fault| fault.id);
-    let (nodes, length_ms) = (run.running.nodes(), plan.length_ms);
+    let nodes = run.running.nodes();
+    let length_ms = plan.length_ms;
     Ok(Schedule { format: FORMAT, seed: plan.seed, nodes, length_ms, faults })
 }
 

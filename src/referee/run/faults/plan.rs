@@ -122,9 +122,11 @@ fn faults(kinds: &FaultKinds, timing: Timing, count: usize, nodes: usize, seed: 
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ group.wrapping_mul(0x2545_f491_4f6c_dd1d));
         let steps = kind.steps(*turn, from, from + timing.fault_ms, &mut rng);
         // All steps of a fault choose the same nodes.
-        let (choice, leader) = (rng.random(), nodes[rng.random_range(0..nodes.len())]);
+        let choice = rng.random();
+        let leader = nodes[rng.random_range(0..nodes.len())];
         for (target, at_ms, until_ms) in steps {
-            let (id, action) = (faults.len() as u64 + 1, target.choose(choice, &nodes, leader));
+            let id = faults.len() as u64 + 1;
+            let action = target.choose(choice, &nodes, leader);
             faults.push(Fault { id, group, kind, at_ms, until_ms, leader, action });
         }
         *turn += 1;

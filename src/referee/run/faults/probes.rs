@@ -77,7 +77,8 @@ fn difference(active: &ActiveFaults, node: NodeId, reach: &Reach) -> Option<Stri
     // Nodes that are stopped, and links that are only bad, may or may not pass a probe.
     let counts = |peer: &NodeId| active.is_up(*peer) && active.is_cut_or_whole(node, *peer);
     let counted = |peers: &BTreeSet<NodeId>| peers.iter().copied().filter(counts).collect::<BTreeSet<_>>();
-    let (fully, partly) = (counted(&reach.fully), counted(&reach.partly));
+    let fully = counted(&reach.fully);
+    let partly = counted(&reach.partly);
     let wanted = counted(&active.reach(node));
     if !partly.is_empty() || fully != wanted {
         return Some(format!("node {node} reaches {fully:?} fully and {partly:?} in part, not {wanted:?}"));

@@ -38,7 +38,8 @@ impl Fault {
     /// Returns the same fault for a cluster of `nodes` with another leader. All node numbers rotate
     /// by the same amount, so the result does not depend on which leaders the fault had before.
     pub fn aimed_at(&self, leader: NodeId, nodes: usize) -> Self {
-        let (mut action, count) = (self.action.clone(), nodes as NodeId);
+        let mut action = self.action.clone();
+        let count = nodes as NodeId;
         action.renumber(|node| (node + leader + count - self.leader - 1) % count + 1);
         Self { leader, action, ..*self }
     }

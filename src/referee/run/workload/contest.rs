@@ -121,11 +121,13 @@ impl Contest {
     /// Plans the calls for a fault that is now in force.
     pub fn began(&mut self, fault: &Fault, active: &ActiveFaults, now: Duration) {
         let on = |wanted: Side| self.nodes.iter().copied().filter(move |node| active.side(*node) == wanted);
-        let (few, many) = (on(Side::Minority).collect::<Vec<_>>(), on(Side::Majority).collect::<Vec<_>>());
+        let few = on(Side::Minority).collect::<Vec<_>>();
+        let many = on(Side::Majority).collect::<Vec<_>>();
         // A fault that began late lasts as long as planned.
         let lasts = |until_ms: u64| Duration::from_millis(until_ms.saturating_sub(fault.at_ms));
         let lasts = fault.until_ms.map_or(LASTING, lasts);
-        let (end, last) = (now + lasts, now + lasts.saturating_sub(RETRY_AFTER).max(lasts / 2));
+        let end = now + lasts;
+        let last = now + lasts.saturating_sub(RETRY_AFTER).max(lasts / 2);
         let part = |percent: u32| now + lasts * percent / 100;
         let choices = self.partitions * CONTESTED.len()..;
         let pairs = choices.take(CONTESTED.len()).map_while(|k| self.unaware_pair(active, k)).collect::<Vec<_>>();

@@ -80,8 +80,11 @@ impl RunContext {
     ) -> Self {
         let active_faults = Mutex::new(ActiveFaults::new(running.nodes()));
         let chance = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed));
-        let (generator, contest) = (Mutex::new(generator), Mutex::new(contest));
-        let (recorder, turn, dropped) = (Recorder::start(), tokio::sync::Mutex::default(), AtomicU64::new(0));
+        let generator = Mutex::new(generator);
+        let contest = Mutex::new(contest);
+        let recorder = Recorder::start();
+        let turn = tokio::sync::Mutex::default();
+        let dropped = AtomicU64::new(0);
         let resources = Resources::default();
         let throttle = Mutex::new(Throttle::new(settings.rate));
         Self {

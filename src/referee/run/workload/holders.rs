@@ -219,15 +219,19 @@ impl HoldingClient {
             false => self.home,
         };
         held.is_away = node != self.home;
-        let (lease, seen) = (held.lease.clone(), held.seen.clone());
+        let lease = held.lease.clone();
+        let seen = held.seen.clone();
         HolderStep::Call { operation: Operation::KeepAlive { lease, seen, result: None }, node }
     }
 
     /// Returns the next step for one of the names, or for the group.
     fn act(&mut self, now: Duration) -> Option<HolderStep> {
-        let (node, tokens) = (self.home, self.abilities.tokens);
+        let node = self.home;
+        let tokens = self.abilities.tokens;
         let held = self.held.as_mut()?;
-        let (lease, owner, certain) = (held.lease.clone(), held.lease.clone(), now < held.certain_until);
+        let lease = held.lease.clone();
+        let owner = held.lease.clone();
+        let certain = now < held.certain_until;
         for claim in &mut held.names {
             let name = claim.key.clone();
             match &claim.token {
@@ -309,7 +313,9 @@ impl HoldingClient {
     pub fn learn(&mut self, operation: &Operation, completion: &Completion, sent: Duration, now: Duration) {
         if let Completion::Ok(Operation::Revoke { lease, result: Some(EndResult::Now) }) = completion {
             let join = |group: &String| {
-                let (group, member, lease) = (group.clone(), lease.clone(), Some(lease.clone()));
+                let group = group.clone();
+                let member = lease.clone();
+                let lease = Some(lease.clone());
                 Operation::Join { group, member, lease, result: None }
             };
             let keep_alive = Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
@@ -401,7 +407,9 @@ impl HeldLease {
 
 impl Claim {
     fn new(key: String) -> Self {
-        let (next_try, next_write, next_renewal) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+        let next_try = Duration::ZERO;
+        let next_write = Duration::ZERO;
+        let next_renewal = Duration::ZERO;
         Self { key, token: None, next_try, next_write, next_renewal }
     }
 }
@@ -415,7 +423,8 @@ mod tests {
     /// Runs a holder for so many milliseconds, and returns its steps with their times.
     fn run_holder(ms: u64, answer: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {
         let mut holder = HoldingClient::new(1, 1, vec![1, 2, 3], Abilities::ALL, 9);
-        let (mut at, mut done) = (0, Vec::new());
+        let mut at = 0;
+        let mut done = Vec::new();
         while at < ms {
             let now = Duration::from_millis(at);
             let step = holder.next(now);

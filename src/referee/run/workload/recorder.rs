@@ -79,7 +79,9 @@ impl Recorder {
     }
 
     pub fn watcher(&self, watcher: u64, node: NodeId, event: WatcherEvent) {
-        let (kind, process, operation) = (EventKind::Ok, Process::Watcher(watcher), Operation::Watched(event));
+        let kind = EventKind::Ok;
+        let process = Process::Watcher(watcher);
+        let operation = Operation::Watched(event);
         self.add(|event| HistoryEvent { kind, process, operation, node: Some(node), ..event });
     }
 
@@ -89,7 +91,8 @@ impl Recorder {
 
     pub fn conflicts(&self, node: NodeId, side: Side, records: Vec<Conflict>) {
         let operation = Operation::Conflicts { records };
-        let (kind, process) = (EventKind::Ok, Process::Observer);
+        let kind = EventKind::Ok;
+        let process = Process::Observer;
         self.add(|event| HistoryEvent { kind, process, operation, node: Some(node), side: Some(side), ..event });
     }
 

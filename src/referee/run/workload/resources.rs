@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_lower_token_is_refused_after_a_higher_one() {
-        let (resources, recorder) = (Resources::default(), Recorder::start());
+        let resources = Resources::default();
+        let recorder = Recorder::start();
         for token in ["5", "5", "7", "6", "7"] {
             resources.write(&recorder, "x", "a", token);
         }

@@ -93,7 +93,8 @@ impl RunWatcher {
         if !self.run.active_faults().is_up(self.node) {
             return None;
         }
-        let (after, prefix) = (self.position.as_deref(), self.settings.prefix.as_deref());
+        let after = self.position.as_deref();
+        let prefix = self.settings.prefix.as_deref();
         let asked = self.run.running.watch(self.node, after, prefix, Instant::now() + BEGIN_TIMEOUT);
         let stream = timeout(BEGIN_TIMEOUT, asked).await.ok()?.ok()?;
         self.record(WatcherEvent::Begun { after: self.position.clone(), prefix: self.settings.prefix.clone() });

@@ -94,7 +94,9 @@ impl SystemFile {
 
     fn check(&self, text: &str) -> Result<(), (Range<usize>, String)> {
         let require = |holds: bool, span, why: &str| if holds { Ok(()) } else { Err((span, why.to_owned())) };
-        let (has, promises, promised) = (self.abilities(), self.promises(), || self.promises.span());
+        let has = self.abilities();
+        let promises = self.promises();
+        let promised = || self.promises.span();
         require(has.names || has.groups, self.has.span(), "`has` needs \"names\", \"groups\" or both")?;
         require(promises != Promises::NONE, promised(), "name at least one promise, such as \"linearizable\"")?;
         require(has.views || !promises.converges, promised(), "\"converges\" needs \"views\" in `has`")?;
@@ -191,7 +193,8 @@ fn placeholders(template: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
 
 /// Replaces placeholders by their values.
 pub fn fill(template: &str, values: &BTreeMap<&str, String>) -> String {
-    let (mut filled, mut done) = (String::new(), 0);
+    let mut filled = String::new();
+    let mut done = 0;
     for (at, value) in placeholders(template).filter_map(|(at, name)| Some((at, values.get(name)?))) {
         filled.extend([&template[done..at.start], value]);
         done = at.end;

@@ -79,13 +79,15 @@ impl ExternalSystem {
         let text =
             fs::read_to_string(path).map_err(|why| SystemFileError::Unreadable { path: path.to_owned(), why })?;
         let file = SystemFile::parse(&text).map_err(|why| SystemFileError::Invalid { path: path.to_owned(), why })?;
-        let (home, environment) = (Path::new(".").join(path).with_file_name(""), environment.for_system(name));
+        let home = Path::new(".").join(path).with_file_name("");
+        let environment = environment.for_system(name);
         Ok(Self { name: name.to_owned(), file, home, is_built_in: false, environment })
     }
 
     pub fn built_in(name: &str, environment: &TestEnvironment) -> Option<Self> {
         let (_, text) = built_in::systems().find(|(known, _)| *known == name)?;
-        let (file, environment) = (SystemFile::parse(text).expect("a test reads it"), environment.for_system(name));
+        let file = SystemFile::parse(text).expect("a test reads it");
+        let environment = environment.for_system(name);
         Some(Self { name: name.to_owned(), file, home: environment.dir.join("files"), is_built_in: true, environment })
     }
 
@@ -131,7 +133,8 @@ impl ExternalSystem {
                 program("adapter", file.adapter.get_ref(), log.with_extension("adapter.log"), Signal::KILL);
             adapter.is_built_in = self.is_built_in;
             let server = has_server.then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
-            let (adapter, abilities) = (Arc::new(adapter), file.abilities());
+            let adapter = Arc::new(adapter);
+            let abilities = file.abilities();
             Ok((id, ExternalNode { id, adapter, server, requests: Arc::default(), abilities, storage, clock }))
         };
         ids.iter().copied().map(create).collect()
@@ -213,7 +216,8 @@ impl ExternalCluster {
             network.set(&BrokenLinks::default()).await?;
         }
         try_join_all(self.nodes.values().map(|node| self.start_node(node, false))).await?;
-        let (first, file) = (&self.nodes[&1], &self.system.file);
+        let first = &self.nodes[&1];
+        let file = &self.system.file;
         first.echo_time().await?;
         first.try_all_calls(file.abilities().leader && !file.has_one_server()).await?;
 
@@ -312,7 +316,8 @@ impl Running for ExternalCluster {
 
     /// Returns the first text that an adapter gives for each fact, or the sum of their numbers.
     async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
-        let (mut merged, mut echoes) = (BTreeMap::<String, Value>::new(), Vec::new());
+        let mut merged = BTreeMap::<String, Value>::new();
+        let mut echoes = Vec::new();
         for node in self.running() {
             echoes.push(node.echo_time().await?);
             for (what, value) in node.facts().await {

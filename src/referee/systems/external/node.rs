@@ -158,7 +158,8 @@ impl ExternalNode {
     /// Makes each kind of call once. An adapter that fails at one of them would otherwise look like
     /// a system that is not available.
     pub async fn try_all_calls(&self, has_leader: bool) -> anyhow::Result<()> {
-        let (client, trial) = (&self.client(), || TRIAL.to_owned());
+        let client = &self.client();
+        let trial = || TRIAL.to_owned();
         // No grant has this token, be it a number or an owner.
         let stale = || Some(i64::MAX.to_string());
         let whereis = || ("read", Operation::Whereis { name: trial(), result: None });
@@ -199,7 +200,8 @@ impl ExternalNode {
     /// Returns the median time of a request that the adapter answers without its server. An error:
     /// the adapter is silent, which must not be held against the system.
     pub async fn echo_time(&self) -> anyhow::Result<Duration> {
-        let (client, mut times) = (self.client(), Vec::new());
+        let client = self.client();
+        let mut times = Vec::new();
         while times.len() < ECHOES {
             let began = Instant::now();
             match client.request(json!({"type": "echo"}), began + SETUP_TIMEOUT, Ok).await {
@@ -221,7 +223,8 @@ impl ExternalNode {
         struct FactsOk {
             facts: BTreeMap<String, Value>,
         }
-        let (client, deadline) = (self.client(), Instant::now() + ANSWER_TIMEOUT);
+        let client = self.client();
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
         client.request(json!({"type": "facts"}), deadline, |FactsOk { facts }| Ok(facts)).await.unwrap_or_default()
     }
 }

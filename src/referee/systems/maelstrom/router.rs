@@ -268,7 +268,8 @@ fn random_delay(mean_ms: u32) -> Duration {
 
 fn apply(table: &mut HashMap<String, Value>, request: &Value) -> Value {
     let error = |code: u64, text: &str| json!({"type": "error", "code": code, "text": text});
-    let (kind, key) = (request["type"].as_str().unwrap_or_default(), request["key"].to_string());
+    let kind = request["type"].as_str().unwrap_or_default();
+    let key = request["key"].to_string();
     let new = match (kind, table.get(&key)) {
         ("read", Some(value)) => return json!({"type": "read_ok", "value": value}),
         ("write", _) => &request["value"],

@@ -184,7 +184,8 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
     let token = |token: &Option<String>| token.as_deref().map(|token| Token::parse(mode, token)).transpose();
     let lease = |lease: &Option<String>| lease.as_deref().map(str::parse::<LeaseId>).transpose();
     let register = |name: &str, owner: &str, under: &Option<String>, condition: Condition| {
-        let (name, owner) = (name.parse()?, owner.parse()?);
+        let name = name.parse()?;
+        let owner = owner.parse()?;
         anyhow::Ok(Action::register(name, owner, Meta::empty(), lease(under)?).with_condition(condition))
     };
     Ok(Request::Command(match operation {
@@ -198,7 +199,8 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
         Operation::Revoke { lease, .. } => Action::RevokeLease { lease: lease.parse()?, by: None },
         Operation::Unregister { name, token: of, .. } => Action::Unregister { name: name.parse()?, token: token(of)? },
         Operation::Join { group, member, lease: under, .. } => {
-            let (group, member) = (group.parse()?, member.parse()?);
+            let group = group.parse()?;
+            let member = member.parse()?;
             Action::Join { group, member, meta: Meta::empty(), lease: lease(under)? }
         }
         Operation::Leave { group, member, token: of, .. } => {
@@ -208,7 +210,8 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
             return Ok(Request::Query(Query::Whereis { name: name.parse()?, token: None }));
         }
         Operation::Members { group, .. } => {
-            let (group, page) = (group.parse()?, whole_page(None));
+            let group = group.parse()?;
+            let page = whole_page(None);
             return Ok(Request::Query(Query::Members { group, page, node: None }));
         }
         Operation::KeepAlive { .. }
@@ -231,7 +234,8 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
     if !is_about(&reply.value, operation) {
         return None;
     }
-    let (mut operation, outcome) = (operation.clone(), &reply.value);
+    let mut operation = operation.clone();
+    let outcome = &reply.value;
     match &mut operation {
         Operation::Register { result, .. } | Operation::Renew { result, .. } => *result = Some(registered(outcome)?),
         Operation::Unregister { result, .. } | Operation::Leave { result, .. } => *result = Some(ended(outcome)?),
@@ -308,7 +312,8 @@ fn with_answer(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation
     let mut operation = operation.clone();
     match (&mut operation, &reply.value) {
         (Operation::Whereis { name, result }, Answer::Entry(entry)) if has_name(entry, name) => {
-            let (owner, token) = (entry.holder_text().to_owned(), entry.token.to_string());
+            let owner = entry.holder_text().to_owned();
+            let token = entry.token.to_string();
             *result = Some(WhereisResult { owner: Some(owner), token: Some(token) });
         }
         (Operation::Whereis { result, .. }, Answer::Refused(Refusal::NotFound)) => {
@@ -385,7 +390,8 @@ pub async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow::Resul
 
 fn to_conflict(record: ConflictRecord) -> Conflict {
     let party = |party: Contender| (party.owner.into(), party.token.to_string());
-    let (loser, winner) = (party(record.loser), party(record.winner));
+    let loser = party(record.loser);
+    let winner = party(record.winner);
     Conflict { id: record.id.to_string(), name: record.name.to_string(), loser, winner }
 }
 

@@ -213,7 +213,8 @@ impl Cluster {
     {
         let mut tasks = JoinSet::new();
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.process.is_running()) {
-            let (id, call) = (*id, call(*id, node.caller.clone()));
+            let id = *id;
+            let call = call(id, node.caller.clone());
             tasks.spawn(async move { (id, call.await) });
         }
         tasks.join_all().await
@@ -391,7 +392,8 @@ impl Running for Cluster {
 
     async fn set_disk(&self, node: NodeId, fault: DiskFault) -> anyhow::Result<()> {
         lock(&self.disk_faults).insert(node, fault);
-        let (caller, options) = (&self.node(node)?.caller, CallOptions::with_timeout(ANSWER_TIMEOUT));
+        let caller = &self.node(node)?.caller;
+        let options = CallOptions::with_timeout(ANSWER_TIMEOUT);
         let wanted = Faults { disk: fault, ..caller.call(Call::faults(), &options).await? };
         let in_force = caller.call(Call::set_faults(&wanted), &options).await?;
         if in_force != wanted {

@@ -106,7 +106,8 @@ fn of_entry(kind: ChangeKind, entry: &Entry) -> WatchedChange {
         Holder::Owner(name, _) => (name.to_string(), false),
         Holder::Member(group, _) => (group.to_string(), true),
     };
-    let (owner, token) = (entry.holder_text().to_owned(), entry.token.to_string());
+    let owner = entry.holder_text().to_owned();
+    let token = entry.token.to_string();
     let lease = entry.lease.as_ref().map(ToString::to_string);
     WatchedChange { kind, key, of_group, owner, token, lease }
 }

@@ -103,7 +103,9 @@ pub(super) struct CasPaxos {
 
 impl CasPaxos {
     pub fn new(me: NodeId, nodes: &[NodeId]) -> Self {
-        let (registers, chosen, proposals) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let registers = BTreeMap::new();
+        let chosen = BTreeMap::new();
+        let proposals = BTreeMap::new();
         Self { me, nodes: nodes.to_vec(), registers, chosen, proposals, ticks: 0 }
     }
 
@@ -164,7 +166,8 @@ impl CasPaxos {
         let latest = promises.values().max_by_key(|(ballot, _)| *ballot);
         let found = latest.and_then(|(_, holder)| holder.clone());
         let value = proposal.change.apply(&found);
-        let (name, ballot) = (proposal.name.clone(), proposal.ballot);
+        let name = proposal.name.clone();
+        let ballot = proposal.ballot;
         out.send_all(&self.nodes, call, &Message::Accept { name, ballot, value: value.clone() });
         proposal.phase = Phase::Accept { found, value, accepted: BTreeSet::new() };
     }

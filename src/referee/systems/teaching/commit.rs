@@ -118,7 +118,10 @@ pub(super) struct Site {
 
 impl Site {
     pub fn new(me: NodeId, nodes: &[NodeId], phases: Phases) -> Self {
-        let (names, votes, log, rounds) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let names = BTreeMap::new();
+        let votes = BTreeMap::new();
+        let log = BTreeMap::new();
+        let rounds = BTreeMap::new();
         Self { me, nodes: nodes.to_vec(), phases, names, votes, log, rounds, reads: Vec::new() }
     }
 
@@ -159,7 +162,8 @@ impl Site {
             return;
         }
         if self.phases == Phases::Three && voted {
-            let (found, state) = (round.found.take(), State::PreCommitted);
+            let found = round.found.take();
+            let state = State::PreCommitted;
             self.begin(call, found, Some(state), &Message::Enter(state), out);
         } else {
             let outcome = round.state.map_or(Outcome::Commit, State::outcome);
@@ -269,7 +273,8 @@ impl Protocol for Site {
             Message::No => {}
             Message::Enter(state) => {
                 if let Some(vote) = self.votes.get_mut(&call) {
-                    (vote.state, vote.silence) = (state, 0);
+                    vote.state = state;
+                    vote.silence = 0;
                     out.send(from, call, Message::Ack);
                 }
             }

@@ -70,12 +70,17 @@ impl<P: Protocol> Simulation<P> {
 
     fn note(&mut self, call: CallId, kind: EventKind, operation: Operation) {
         let index = self.events.len() as u64;
-        let (process, node, side, error, end_of) = (Process::Client(call), None, None, None, None);
+        let process = Process::Client(call);
+        let node = None;
+        let side = None;
+        let error = None;
+        let end_of = None;
         self.events.push(HistoryEvent { index, time: index, kind, process, operation, node, side, error, end_of });
     }
 
     fn call(&mut self) {
-        let (name, call) = ("x".to_owned(), self.calls.len() as CallId);
+        let name = "x".to_owned();
+        let call = self.calls.len() as CallId;
         let node = self.any_node();
         if self.calls.len() == CALLS || self.down.contains(&node) {
             return;

@@ -252,7 +252,9 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
     let routes = routes().await;
     let server = Server::start(broken(None)).await;
     let ask = |(method, path, asked): &(String, String, String)| {
-        let (method, body, addr) = (method.clone(), valid_body(method, path).as_bytes(), server.addr);
+        let body = valid_body(method, path).as_bytes();
+        let method = method.clone();
+        let addr = server.addr;
         let asked = format!("{asked}{}timeout_ms=100", if asked.contains('?') { '&' } else { '?' });
         async move {
             let answer = raw::send(addr, &method, &asked, &[], body);

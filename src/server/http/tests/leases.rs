@@ -227,7 +227,8 @@ async fn leases_are_read_listed_and_revoked() {
 
 #[tokio::test]
 async fn a_node_of_ap_may_not_have_heard_of_a_lease_yet() {
-    let (cp, ap) = (Scripted::new(Mode::Cp), Scripted::new(Mode::Ap));
+    let cp = Scripted::new(Mode::Cp);
+    let ap = Scripted::new(Mode::Ap);
     let server = Server::start(state(cp.clone(), ap.clone())).await;
     *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Refusal::LeaseUnknown)]));
     *ap.kept.lock().unwrap() =

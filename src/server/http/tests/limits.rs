@@ -105,7 +105,8 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&lines).unwrap()));
     let [team, other] = created.map(|created| format!("Bearer {}", created.token));
     let mut state = reference();
-    (state.max_in_flight, state.max_body_bytes) = (8, 2 << 20);
+    state.max_in_flight = 8;
+    state.max_body_bytes = 2 << 20;
     let api = router(with_credentials(state, credentials));
     let server = Server::start_with(ServeOptions::default(), api).await;
     let put = async |bearer: &str| {

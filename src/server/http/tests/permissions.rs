@@ -94,7 +94,9 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
     let team = caller("team", &["d/", "b/", "d/1"], &["e"], false);
     for (list, key) in [("names", "name"), ("groups", "group")] {
         for limit in [1, 2, 3, 4, 100] {
-            let (mut seen, mut after, mut pages) = (Vec::new(), String::new(), 0);
+            let mut seen = Vec::new();
+            let mut after = String::new();
+            let mut pages = 0;
             loop {
                 let path = format!("/v1/cp/{list}?limit={limit}{after}");
                 let (status, page) = send(&api, &team, Method::GET, &path, "").await;
@@ -122,8 +124,9 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
 #[tokio::test]
 async fn leases_of_other_credentials_cannot_be_listed_or_used() {
     let api = router(reference());
-    let (team, other, admin) =
-        (caller("team", &[], &["team/"], false), caller("other", &[], &["o/"], false), caller("root", &[], &[], true));
+    let team = caller("team", &[], &["team/"], false);
+    let other = caller("other", &[], &["o/"], false);
+    let admin = caller("root", &[], &[], true);
     for (caller, lease) in [(&other, "a"), (&team, "b"), (&other, "c"), (&team, "d")] {
         let body = format!(r#"{{"lease":"{lease}","ttl_ms":5000}}"#);
         assert_eq!(send(&api, caller, Method::POST, "/v1/cp/leases", &body).await.0, 201);

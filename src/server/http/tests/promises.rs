@@ -70,7 +70,8 @@ fn unregister(name: &str, token: Option<Token>) -> Action {
 }
 
 fn join(group: &str, member: &str, lease: Option<&LeaseId>) -> Action {
-    let (group, member) = (group.parse().unwrap(), member.parse().unwrap());
+    let group = group.parse().unwrap();
+    let member = member.parse().unwrap();
     Action::Join { group, member, meta: Meta::empty(), lease: lease.cloned() }
 }
 

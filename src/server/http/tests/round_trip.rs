@@ -20,7 +20,8 @@ struct Pair {
 
 fn pair(mode: Mode) -> Pair {
     let runtime = Runtime::new().unwrap();
-    let (cp, ap) = (Scripted::new(Mode::Cp), Scripted::new(Mode::Ap));
+    let cp = Scripted::new(Mode::Cp);
+    let ap = Scripted::new(Mode::Ap);
     let registry = if mode == Mode::Cp { cp.clone() } else { ap.clone() };
     let server = runtime.block_on(Server::start(state(cp, ap)));
     let caller = Caller::new(&server.url()).unwrap();

@@ -357,7 +357,8 @@ impl Server {
 
 /// Returns both registries with a fixed cluster that allows faults.
 pub fn backends(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> Backends {
-    let (messages, cluster) = (Arc::new(MemoryMessaging::default()), Arc::new(FixedCluster::new(true)));
+    let messages = Arc::new(MemoryMessaging::default());
+    let cluster = Arc::new(FixedCluster::new(true));
     Backends { cp, ap, messages, cluster, meter: Meter::default() }
 }
 

@@ -212,7 +212,8 @@ async fn the_deadline_applies_to_opening_a_watch_but_not_to_its_stream() {
 
 #[tokio::test]
 async fn streams_have_permits_of_their_own() {
-    let (cp, ap) = (Scripted::new(Mode::Cp), Scripted::new(Mode::Ap));
+    let cp = Scripted::new(Mode::Cp);
+    let ap = Scripted::new(Mode::Ap);
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..4).map(|_| mpsc::channel(64)).unzip();
     cp.watches.lock().unwrap().extend(receivers.into_iter().map(Ok));
     let server = Server::start(HttpState { max_streams: 2, max_in_flight: 1, ..state(cp, ap) }).await;

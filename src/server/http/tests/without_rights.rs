@@ -27,7 +27,8 @@ fn rights(name: &str, admin: bool) -> Rights {
 ///
 /// `permissions.rs` checks that the answers have nothing that the caller may not read.
 fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
-    let (nobody, lease) = (Some("nobody".parse().unwrap()), "1".parse().unwrap());
+    let nobody = Some("nobody".parse().unwrap());
+    let lease = "1".parse().unwrap();
     // A list without any readable prefix asks for one item, only to learn the revision.
     let page = Page { limit: 1, ..Page::default() };
     Some(Some(match (method, path.trim_start_matches("/v1/{mode}")) {
@@ -67,7 +68,8 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_rights() {
     let api = router(with_credentials(state, Arc::new(ArcSwap::from_pointee(credentials))));
     let document = api.answer(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
     let document: Value = serde_json::from_slice(&to_bytes(document, usize::MAX).await.unwrap()).unwrap();
-    let (mut refused, mut reached_by_admin) = (0, 0);
+    let mut refused = 0;
+    let mut reached_by_admin = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
             let method = method.to_uppercase();

@@ -28,7 +28,8 @@ fn the_handshake_has_its_golden_bytes() {
         memory: Some(600),
     };
     let mut hello = Hello::new(from, 2, Purpose::Sync, info.clone());
-    (hello.known_start, hello.proof) = (Some(600), Some([8; 32]));
+    hello.known_start = Some(600);
+    hello.proof = Some([8; 32]);
     golden.parts(vec![("Hello", hello)]);
     golden.parts(variants!(HelloReply {
         Accepted => HelloReply::Accepted { run: 300, info, proof: Some([9; 32]), has_start: false },
@@ -47,7 +48,8 @@ fn the_handshake_has_its_golden_bytes() {
         Probe => Purpose::Probe,
         Founding => Purpose::Founding,
     }));
-    let (cluster, join_at) = (Some("blue".into()), Some("h:2".into()));
+    let cluster = Some("blue".into());
+    let join_at = Some("h:2".into());
     golden.parts(vec![(
         "SeedQuestion",
         SeedQuestion { disk: 400, cluster, replaces: true, stays_learner: false, join_at },

@@ -40,7 +40,8 @@ async fn pair(one: &Links, two: &Links) -> (Link, Link) {
 
 #[tokio::test]
 async fn frames_arrive_whole_and_in_order() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     assert_eq!((a.peer, a.peer_run, b.peer, b.peer_run), (2, 200, 1, 100));
     let large = vec![7u8; 3_000_000];
@@ -86,7 +87,8 @@ async fn incompatible_nodes_refuse_each_other_with_one_line() {
 
 #[tokio::test]
 async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is_named() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let speak = |links: &Links, min, max| {
         links.set_own_info(NodeInfo { versions: Versions { min, max }, ..NodeInfo::default() })
     };
@@ -106,7 +108,8 @@ async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is
 /// The first vote of a new cluster often comes before all nodes know of the cluster.
 #[tokio::test]
 async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
-    let (one, two) = (links(identity(1)).await, links(NodeIdentity { cluster: String::new(), ..identity(2) }).await);
+    let one = links(identity(1)).await;
+    let two = links(NodeIdentity { cluster: String::new(), ..identity(2) }).await;
     let at = two.local_addr().to_string();
     let mut dialling = tokio::spawn(async move { one.dial(2, &at, Purpose::Election).await.map(drop) });
     assert!(timeout(BRIEFLY, &mut dialling).await.is_err(), "it is not refused");
@@ -118,7 +121,8 @@ async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
 #[tokio::test]
 async fn a_stream_waits_for_the_end_of_a_cut() {
     for (at_sender, direction) in [(true, Direction::Outgoing), (false, Direction::Incoming)] {
-        let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+        let one = links(identity(1)).await;
+        let two = links(identity(2)).await;
         let (mut a, mut b) = pair(&one, &two).await;
         let (cutter, peer) = if at_sender { (&one, 2) } else { (&two, 1) };
         cut(cutter, peer, direction);
@@ -138,7 +142,8 @@ async fn a_stream_waits_for_the_end_of_a_cut() {
 
 #[tokio::test]
 async fn a_dial_over_a_cut_link_hangs_and_goes_through_after_the_heal() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let _accepted = two.accept(Purpose::Forward);
     let at = two.local_addr().to_string();
     // A cut at the far end alone: the handshake is not answered.
@@ -153,7 +158,8 @@ async fn a_dial_over_a_cut_link_hangs_and_goes_through_after_the_heal() {
 
 #[tokio::test]
 async fn a_probe_fails_through_a_cut_link() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let there = two.local_addr().to_string();
     let probe = async |time| one.probe(2, &there, Instant::now() + time).await;
     assert!(probe(SOON).await);
@@ -177,7 +183,8 @@ async fn a_write_fails_if_the_other_side_does_not_read() {
 
 #[tokio::test]
 async fn late_frames_arrive_after_the_delay() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     let delay = Duration::from_millis(60);
     one.faults().set([((2, Direction::Outgoing), InjectedFault { delay, ..InjectedFault::default() })]);
@@ -189,7 +196,8 @@ async fn late_frames_arrive_after_the_delay() {
 
 #[tokio::test]
 async fn the_delays_of_incoming_frames_do_not_add_up() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     let delay = Duration::from_millis(500);
     two.faults().set([((1, Direction::Incoming), InjectedFault { delay, ..InjectedFault::default() })]);
@@ -222,7 +230,8 @@ async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
 /// Each of them could hold a long frame that is never completed.
 #[tokio::test]
 async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let (_older, mut older) = pair(&one, &two).await;
     let (mut latest, mut accepted) = pair(&one, &two).await;
     let ended = timeout(SOON, older.reader.recv()).await.expect("it is not read").unwrap_err();
@@ -233,7 +242,8 @@ async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
 
 #[tokio::test]
 async fn a_megabyte_frame_on_a_vote_connection_is_refused() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let mut accepted = two.accept(Purpose::Election);
     let mut dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Election).await.unwrap();
     let mut accepted = accepted.recv().await.unwrap();
@@ -245,7 +255,8 @@ async fn a_megabyte_frame_on_a_vote_connection_is_refused() {
 /// With a node's disk id, an outsider could impersonate that node.
 #[tokio::test]
 async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     two.set_own_info(NodeInfo { disk: 7, ..NodeInfo::default() });
     let stranger = links(NodeIdentity { cluster: String::new(), ..identity(1) }).await;
     for (from, purpose, disk) in [(&stranger, Purpose::Founding, 0), (&one, Purpose::Forward, 7)] {
@@ -259,7 +270,8 @@ async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn an_idle_connection_is_checked_by_both_sides() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
     let _open = pair(&one, &two).await;
     let port = format!(":{:04X}", two.local_addr().port());
     let begun = Instant::now();
@@ -283,8 +295,10 @@ async fn an_idle_connection_is_checked_by_both_sides() {
 /// On a lossy network one connection stalls long enough to make a live peer down.
 #[tokio::test]
 async fn a_peer_whose_answers_are_late_gets_pings_and_pongs_over_the_other_connection_too() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
-    let (_stalled, mut accepted) = (two.accept(Purpose::Operations), two.accept(Purpose::Sync));
+    let one = links(identity(1)).await;
+    let two = links(identity(2)).await;
+    let _stalled = two.accept(Purpose::Operations);
+    let mut accepted = two.accept(Purpose::Sync);
     let dir = test_support::temporary();
     let config = GossipConfig::new(1, [(2, two.local_addr().to_string())].into(), dir.path().to_owned());
     let _node = gossip::start(config, one.clone()).await.unwrap();

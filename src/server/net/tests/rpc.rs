@@ -23,7 +23,8 @@ pub async fn links(node: u64) -> Links {
 
 /// Returns both ends of a connection from node 1 to node 2, and the links of both nodes.
 async fn pair() -> (Link, Link, [Links; 2]) {
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let mut accepted = two.accept(Purpose::Forward);
     let dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let other = accepted.recv().await.unwrap();
@@ -44,9 +45,11 @@ async fn ask(client: &RpcClient, text: &'static str, time: Duration) -> Result<B
 
 #[tokio::test]
 async fn answers_find_their_requests_in_whatever_order_they_come() {
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let echo = |_: u64, bytes: &[u8]| {
-        let (text, pause) = (Bytes::copy_from_slice(bytes), 10 * bytes.len() as u64);
+        let text = Bytes::copy_from_slice(bytes);
+        let pause = 10 * bytes.len() as u64;
         let answer = async move {
             sleep(Duration::from_millis(pause)).await;
             text
@@ -173,7 +176,8 @@ fn request(id: u64, len: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn requests_wait_in_the_connection_while_many_bytes_are_being_answered() {
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let begun = Arc::new(AtomicUsize::new(0));
     let counter = begun.clone();
     let answer = move |_: u64, _: &[u8]| {
@@ -193,7 +197,8 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_answered() {
 
 #[tokio::test]
 async fn a_peer_that_does_not_read_its_answers_loses_its_connection() {
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let made = Arc::new(AtomicUsize::new(0));
     let counter = made.clone();
     let answer = move |_: u64, _: &[u8]| {

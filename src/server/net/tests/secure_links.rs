@@ -29,7 +29,8 @@ fn key(byte: u8) -> String {
 
 /// Returns a configuration with a certificate for this node id. Any node can use it.
 fn tls(authority: &Authority, dir: &Path, named: u64) -> PeerTls {
-    let (ca, name) = (authority.file(dir, "ca"), format!("node-{named}"));
+    let ca = authority.file(dir, "ca");
+    let name = format!("node-{named}");
     let files = authority.issue(dir, &name, &certificate_name(&name));
     PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, &name).unwrap()
 }
@@ -82,7 +83,8 @@ async fn shake_hands(one: &Links, two: &Links) {
 #[tokio::test]
 async fn frames_and_faults_are_the_same_through_tls() {
     let cluster = Cluster::new();
-    let (one, two) = (cluster.node(1, 100).await, cluster.node(2, 200).await);
+    let one = cluster.node(1, 100).await;
+    let two = cluster.node(2, 200).await;
     let mut accepted = two.accept(Purpose::Forward);
     let mut a = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let mut b = accepted.recv().await.unwrap();
@@ -104,7 +106,8 @@ async fn frames_and_faults_are_the_same_through_tls() {
     one.faults().set([]);
     assert_eq!(&timeout(SOON, b.reader.recv()).await.unwrap().unwrap()[..], b"held");
     // The peer sees the end when the writing half alone is dropped, as with plain TCP.
-    let (reader, writer) = (a.reader, a.writer);
+    let reader = a.reader;
+    let writer = a.writer;
     drop(writer);
     assert!(timeout(SOON, b.reader.recv()).await.unwrap().is_err());
     drop(reader);
@@ -178,13 +181,15 @@ async fn a_node_without_the_cluster_key_is_refused_in_both_directions() {
 
 #[tokio::test]
 async fn a_node_without_a_certificate_of_the_authority_is_refused_with_one_line_on_both_sides() {
-    let (cluster, other) = (Cluster::new(), Cluster::new());
+    let cluster = Cluster::new();
+    let other = Cluster::new();
     let two = cluster.node(2, 200).await;
     let foreign = other.node(1, 100).await;
     assert!(refusal(&foreign, &two).await.contains("certificates"));
     assert!(rejection_at(&two).await.contains("TLS"));
     // A node with TLS and a node without refuse each other.
-    let (two, plain) = (cluster.node(2, 200).await, bind(identity(1, 100), None).await);
+    let two = cluster.node(2, 200).await;
+    let plain = bind(identity(1, 100), None).await;
     assert!(refusal(&plain, &two).await.contains("--peer-cert"));
     assert!(rejection_at(&two).await.contains("TLS"));
     let one = cluster.node(1, 100).await;
@@ -196,7 +201,8 @@ async fn a_node_without_a_certificate_of_the_authority_is_refused_with_one_line_
 #[tokio::test]
 async fn slow_handshakes_time_out_and_do_not_keep_other_nodes_out() {
     let cluster = Cluster::new();
-    let (one, two) = (cluster.node(1, 100).await, cluster.node(2, 200).await);
+    let one = cluster.node(1, 100).await;
+    let two = cluster.node(2, 200).await;
     let mut slow = Vec::new();
     for sent in [&b""[..], b"\x16", b"\x16\x03\x01\x02\x00\x01", b"GET / HTTP/1.1\r\n"] {
         let mut stream = TcpStream::connect(two.local_addr()).await.unwrap();
@@ -212,7 +218,8 @@ async fn slow_handshakes_time_out_and_do_not_keep_other_nodes_out() {
 #[tokio::test]
 async fn the_cluster_key_is_changed_while_nodes_run() {
     let cluster = Cluster::new();
-    let (old, new) = (key(1), key(2));
+    let old = key(1);
+    let new = key(2);
     let secured = [1, 2].map(|node| security(cluster.tls(node), &old));
     let one = bind(identity(1, 100), Some(secured[0].clone())).await;
     let two = bind(identity(2, 200), Some(secured[1].clone())).await;

@@ -115,7 +115,9 @@ async fn acknowledge_early(
     // The table would choose another id for a new lease than the node does.
     let table = raft.table_if_leading().filter(|_| !matches!(action, Action::CreateLease { .. }));
     let Some(mut table) = table else { return raft.execute(action, call).await };
-    let (command, raft, call) = (raft.command(action.clone()), raft.clone(), call.clone());
+    let command = raft.command(action.clone());
+    let raft = raft.clone();
+    let call = call.clone();
     let executing = tokio::spawn(async move { raft.execute(action, &call).await });
     if let Ok(Ok(Ok(reply))) = timeout(REPLICATION_TIMEOUT, executing).await {
         return Ok(reply);
@@ -164,7 +166,8 @@ impl Registry for FlawedRegistry {
 
     async fn watch(&self, mut watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
         if self.has(Flaw::DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
-            (watch.from, watch.initial) = (WatchFrom::Now, false);
+            watch.from = WatchFrom::Now;
+            watch.initial = false;
         }
         self.inner.watch(watch, deadline).await
     }

@@ -16,7 +16,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Ends the leases that have less time left than the wall clock was set forward since the start.
 /// Runs until the node stops.
 pub async fn end_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
-    let (began, began_ms) = (Instant::now(), clock.wall_ms());
+    let began = Instant::now();
+    let began_ms = clock.wall_ms();
     loop {
         sleep(LOOK_PERIOD).await;
         let Some(registry) = registry.upgrade() else { return };

@@ -50,7 +50,8 @@ mod tests {
     /// Returns the greatest lag in 20 s, in milliseconds. An entry comes every 100 ms, and each
     /// function says how many milliseconds it takes to the others' disks and to the own one.
     fn greatest_lag(others: impl Fn(u64) -> u64, own: impl Fn(u64) -> u64) -> u128 {
-        let (began, mut lag) = (Instant::now(), DiskLag::default());
+        let began = Instant::now();
+        let mut lag = DiskLag::default();
         let lags = (0..200).map(|last| {
             let stored = |took: &dyn Fn(u64) -> u64| (0..=last).rfind(|at| 100 * at + took(*at) <= 100 * last);
             let durable = stored(&own).map_or(0, |index| index + 1);

@@ -77,7 +77,8 @@ impl LeaseExpiry {
     /// Returns when this leadership is over.
     async fn lead(&self, leadership: u64, metrics: &mut ServerMetrics) {
         let mut looked = Instant::now();
-        let (mut quorum_seen, mut has_quorum) = (looked, true);
+        let mut quorum_seen = looked;
+        let mut has_quorum = true;
         let mut expiring = None;
         let releasing = self.release_rest(leadership);
         tokio::pin!(releasing);

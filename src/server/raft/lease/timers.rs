@@ -137,7 +137,8 @@ impl LeaseTimers {
         if cfg!(debug_assertions) {
             self.assert_invariants(now);
         }
-        let (mut due, mut releases) = (Vec::new(), 0);
+        let mut due = Vec::new();
+        let mut releases = 0;
         while let Some(Reverse((at, number))) = self.queue.peek().copied()
             && at <= now
         {

@@ -32,7 +32,8 @@ impl DiskFaultSwitch {
 
     /// Blocks the thread for as long as the fault holds a sync back.
     fn wait(&self, world: &World) {
-        let (mut changes, began) = (self.0.subscribe(), Instant::now());
+        let mut changes = self.0.subscribe();
+        let began = Instant::now();
         loop {
             let fault = *changes.borrow_and_update();
             let left = Duration::from_millis(fault.sync_delay_ms).saturating_sub(began.elapsed());

@@ -112,8 +112,9 @@ impl<'a> DatabaseCopy<'a> {
     /// Makes a copy, unless there is an older one or the disk is full. The directory must be
     /// locked.
     pub fn keep(disk: &'a dyn Disk, directory: &Path) -> io::Result<Self> {
-        let (db, kept, copying) =
-            (directory.join("db"), directory.join(Self::KEPT), directory.join("db.before.copying"));
+        let db = directory.join("db");
+        let kept = directory.join(Self::KEPT);
+        let copying = directory.join("db.before.copying");
         // Half a copy, from an interrupted start.
         disk.remove(&copying)?;
         let inherited = disk.exists(&kept);

@@ -208,7 +208,8 @@ mod tests {
 
         let whole = fs::read(&path).unwrap()[..journal.end.unwrap()].to_vec();
         let last = whole.len() - 3 * RECORD_ALIGN;
-        let (mut refused, mut hidden) = (0, 0);
+        let mut refused = 0;
+        let mut hidden = 0;
         for bit in 0..whole.len() * 8 {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);

@@ -412,8 +412,10 @@ mod tests {
             assert_eq!(read(&rows[..len]).unwrap(), entries[..complete], "after {len} rows");
         }
         let mut exchanged = rows.clone();
-        let (one, other) = (exchanged[3].1.clone(), exchanged[10].1.clone());
-        (exchanged[3].1, exchanged[10].1) = (other, one);
+        let one = exchanged[3].1.clone();
+        let other = exchanged[10].1.clone();
+        exchanged[3].1 = other;
+        exchanged[10].1 = one;
         assert!(read(&exchanged).is_err());
     }
 

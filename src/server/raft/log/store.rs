@@ -98,7 +98,8 @@ impl LogStore {
         barrier: Box<dyn Barrier>,
         limits: LogLimits,
     ) -> Result<(Self, CloseSignal), RaftStartError> {
-        let (files, cache_bytes_max) = (&*world.disk, limits.cache_bytes);
+        let files = &*world.disk;
+        let cache_bytes_max = limits.cache_bytes;
         let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
         if required && !files.exists(&path.join("db")) {
@@ -130,7 +131,9 @@ impl LogStore {
         let journal = Journal::open(files, &journal_of(path), limits.journal_bytes).map_err(unusable)?;
         let recovery = cache.last().map(|last| last.index()).filter(|_| cache.last() > cache.committed);
         let next = cache.next_index();
-        let (last, committed, vote) = (cache.last(), cache.committed, cache.vote);
+        let last = cache.last();
+        let committed = cache.committed;
+        let vote = cache.vote;
         let cache = Arc::new(Mutex::new(cache));
         let (queue, ops) = mpsc::unbounded_channel();
         let (durable, durable_seen) = watch::channel(next);
@@ -164,9 +167,20 @@ impl LogStore {
         before.discard().map_err(unusable)?;
         world.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
-        let (vote_progress, growth, full_since) = Default::default();
         let durable = durable_seen;
-        Ok((Self { cache, queue, durable, recovery, sync_times, vote_progress, growth, full_since }, closed))
+        Ok((
+            Self {
+                cache,
+                queue,
+                durable,
+                recovery,
+                sync_times,
+                vote_progress: Default::default(),
+                growth: Default::default(),
+                full_since: Default::default(),
+            },
+            closed,
+        ))
     }
 
     /// Returns a watch on the first index that is not on disk yet.

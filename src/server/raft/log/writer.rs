@@ -216,7 +216,8 @@ impl LogWriter {
     /// Writes this request and those in the queue, up to the limits of a group.
     fn write_all(&mut self, first: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
         let mut next = Some(first);
-        let (mut entries, mut bytes) = (0, 0);
+        let mut entries = 0;
+        let mut bytes = 0;
         while let Some(op) = next.take() {
             if let LogOp::Append { entries: more, .. } = &op {
                 entries += more.len();
@@ -342,7 +343,8 @@ impl LogWriter {
 
     /// Returns the commit index, but never more than the log has: a restart applies up to there.
     fn committed(&self) -> Option<LogId> {
-        let (committed, last) = (self.cache().committed?, self.last?);
+        let committed = self.cache().committed?;
+        let last = self.last?;
         if committed <= last {
             Some(committed)
         } else {

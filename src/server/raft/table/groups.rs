@@ -92,7 +92,8 @@ impl<'de> Deserialize<'de> for Groups {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut groups: A) -> Result<Groups, A::Error> {
-                let (mut members, mut sizes) = (PackedBuilder::default(), PackedBuilder::default());
+                let mut members = PackedBuilder::default();
+                let mut sizes = PackedBuilder::default();
                 while let Some(group) = groups.next_key::<Group>()? {
                     let mut size = 0_u64;
                     groups.next_value_seed(EachEntry::new(|member: Member, grant: Grant| {

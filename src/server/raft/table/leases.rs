@@ -61,7 +61,8 @@ pub(super) enum Key {
 
 impl PackedKey for (u64, Option<Key>) {
     fn to_bytes(&self) -> Cow<'_, [u8]> {
-        let (number, key) = (self.0.to_be_bytes(), &self.1);
+        let number = self.0.to_be_bytes();
+        let key = &self.1;
         // No text has a zero byte.
         let key = match key {
             None => number.to_vec(),
@@ -291,7 +292,8 @@ impl Leases {
 
     /// Removes this entry from an ended lease. Returns why the lease ended, if one had the entry.
     pub fn unbind_ended(&mut self, key: &Key) -> Option<EndReason> {
-        let (bound, mut ending) = (&mut self.bound, self.ending.0.iter());
+        let bound = &mut self.bound;
+        let mut ending = self.ending.0.iter();
         let was_bound = ending.find(|(number, _)| bound.remove(&(*number, Some(key.clone()))).is_some());
         was_bound.map(|(_, (_, reason))| reason)
     }

@@ -172,7 +172,8 @@ impl Table {
 
     /// Applies one step. Returns the results of its commands in order; a leader's note has none.
     pub fn apply_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
-        let (revision, change_sets) = (self.revision, events.change_sets.len());
+        let revision = self.revision;
+        let change_sets = events.change_sets.len();
         let results = self.carry_out(step, events);
         if cfg!(debug_assertions) {
             self.assert_invariants(revision, events.change_sets.len() - change_sets);

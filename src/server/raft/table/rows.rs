@@ -96,7 +96,8 @@ impl Rows {
         let (Bound::Included(key) | Bound::Excluded(key)) = from else {
             return self.range(Bound::Included(&[]));
         };
-        let (mut node, mut later) = (&self.root, Vec::new());
+        let mut node = &self.root;
+        let mut later = Vec::new();
         let block = loop {
             match node {
                 Node::Branch(branch) => {
@@ -379,7 +380,8 @@ mod tests {
             writes in proptest::collection::vec((key(), proptest::option::weighted(0.7, 0..300_usize)), 0..600),
             from in key(),
         ) {
-            let (mut rows, mut map) = (Rows::default(), BTreeMap::new());
+            let mut rows = Rows::default();
+            let mut map = BTreeMap::new();
             for (at, (key, write)) in writes.iter().enumerate() {
                 let before = at.is_multiple_of(100).then(|| (rows.clone(), map.clone()));
                 let (found, expected) = match write {

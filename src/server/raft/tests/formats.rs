@@ -139,7 +139,8 @@ fn encode_snapshot(content: &SnapshotContent) -> Vec<u8> {
 #[test]
 fn steps_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/step", "STEP_VERSION", STEP_VERSION);
-    let (one, other) = (|| command(join("m", None)), || command(register("billing", "a", None)));
+    let one = || command(join("m", None));
+    let other = || command(register("billing", "a", None));
     let steps = variants!(Step {
         Command => Step::Command(one()),
         Batch => Step::Batch(vec![one(), other()]),
@@ -226,7 +227,8 @@ fn add_raft_requests(golden: &mut Golden) {
 }
 
 fn add_raft_responses(golden: &mut Golden) {
-    let (vote, later) = (Vote::new_committed(7, 2), Vote::new(8, 3));
+    let vote = Vote::new_committed(7, 2);
+    let later = Vote::new(8, 3);
     let mut responses = variants!(RaftResponse {
         Append => RaftResponse::Append(AppendEntriesResponse::Success),
         Vote => RaftResponse::Vote(VoteResponse::new(later, Some(id(7, 300)), true)),
@@ -360,7 +362,8 @@ fn add_failures(golden: &mut Golden) {
 }
 
 fn add_membership_results(golden: &mut Golden) {
-    let (node, peer) = (3, || "h:3".to_owned());
+    let node = 3;
+    let peer = || "h:3".to_owned();
     let outcomes = variants!(MembershipOutcome {
         Member => MembershipOutcome::Member { node, peer: peer(), role: Role::Learner, now: true },
         Removed => MembershipOutcome::Removed { node, now: true },
@@ -407,9 +410,12 @@ fn snapshots_and_backups_have_their_golden_bytes() {
 #[tokio::test]
 async fn a_data_directory_has_its_golden_bytes() {
     let mut golden = Golden::new("cp/data", "DATA_FORMAT", DATA_FORMAT);
-    let (written, copy) = (temporary(), temporary());
-    let (written, copy) = (written.path(), copy.path());
-    let (owner, vote) = (DataOwner { cluster: "blue".to_owned(), node: 2 }, Vote::new_committed(8, 2));
+    let written = temporary();
+    let copy = temporary();
+    let written = written.path();
+    let copy = copy.path();
+    let owner = DataOwner { cluster: "blue".to_owned(), node: 2 };
+    let vote = Vote::new_committed(8, 2);
     let mut entries = log_entries();
     // Longer than a value in sled, and so in two pieces.
     entries.push(LogEntry::new(id(7, 3), EntryPayload::Normal(Proposal::from_bytes(vec![7; 70_000].into()))));

@@ -66,7 +66,8 @@ impl Crashing {
             fs::write(directory.path().join(name), content).unwrap();
         }
         let mut crashes = self.crashes.lock().unwrap();
-        let (before, after) = (crashes.before.clone(), crashes.after.clone());
+        let before = crashes.before.clone();
+        let after = crashes.after.clone();
         crashes.found.push(Crashed { what: what.to_owned(), directory, before, after });
     }
 }
@@ -143,9 +144,11 @@ impl Barrier for CountingSled {
 /// seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_of_a_busy_log_reach_sled_within_seconds() {
-    let (data, synced) = (directory(), Arc::<AtomicU64>::default());
+    let data = directory();
+    let synced = Arc::<AtomicU64>::default();
     let mut store = open_with(data.path(), false, CountingSled(data.path().to_owned(), synced.clone())).unwrap();
-    let (before, began) = (synced.load(Ordering::SeqCst), Instant::now());
+    let before = synced.load(Ordering::SeqCst);
+    let began = Instant::now();
     for index in 0.. {
         store.0.blocking_append([entry(1, index)]).await.unwrap();
         if synced.load(Ordering::SeqCst) > before {

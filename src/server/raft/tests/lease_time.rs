@@ -322,7 +322,8 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     let began = Instant::now();
     let mut timers = LeaseTimers::begin(1, table.leases(), began);
     let due = began + Duration::from_millis(TTL_MS);
-    let (mut look, mut now) = (due, due);
+    let mut look = due;
+    let mut now = due;
     while table.leases().next().is_some() {
         let looked = now.max(look);
         let mut events = Events::default();

@@ -63,12 +63,14 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     const TTL: Duration = Duration::from_secs(60);
     // After an election on a busy machine all leases would have their full time again.
     let cluster = Cluster::start_tuned(3, |config| {
-        let (election_min, election_max) = (Duration::from_secs(5), Duration::from_secs(6));
+        let election_min = Duration::from_secs(5);
+        let election_max = Duration::from_secs(6);
         config.timing = Timing { election_min, election_max, ..Timing::default() };
     });
     let cluster = cluster.await;
     let leader = &cluster.nodes[&cluster.leader().await];
-    let (registry, lease) = (&leader.registry, |at: usize| format!("l{at}").parse::<LeaseId>().unwrap());
+    let registry = &leader.registry;
+    let lease = |at: usize| format!("l{at}").parse::<LeaseId>().unwrap();
     let make = |at| async move {
         let lease = Some(lease(at));
         let action = Action::CreateLease { lease: lease.clone(), ttl_ms: TTL.as_millis() as u64, credential: None };
@@ -119,7 +121,8 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     let cluster = Cluster::start_tuned(3, |config| {
         config.timing = Timing::default();
         // As many names as with the defaults, if each entry has a hundred.
-        (config.snapshot_every, config.log_kept) = (500, 200);
+        config.snapshot_every = 500;
+        config.log_kept = 200;
     });
     let mut cluster = cluster.await;
     let leader = cluster.leader().await;
@@ -136,14 +139,16 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     (0..4).for_each(|writer| drop(writers.spawn(write(registry.clone(), writer, 125 * SCALE as u32, written.clone()))));
     tokio::time::sleep(Duration::from_secs(15)).await;
     assert!(cluster.nodes[&leader].log_extent().purged.is_some(), "the newcomer will need a snapshot");
-    let (began, before) = (Instant::now(), written.load(Ordering::Relaxed));
+    let began = Instant::now();
+    let before = written.load(Ordering::Relaxed);
     let peer = cluster.newcomer(4).await;
     change_members(&cluster, leader, addition(4, &peer)).await.unwrap().unwrap();
     // Refused until the new node has nearly all entries.
     while !matches!(change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await, Ok(Ok(_))) {
         assert!(began.elapsed() < 10 * TIMEOUT, "the newcomer never catches up");
     }
-    let (took, more) = (began.elapsed(), written.load(Ordering::Relaxed) - before);
+    let took = began.elapsed();
+    let more = written.load(Ordering::Relaxed) - before;
     let rate = more * 1_000 / took.as_millis() as u64;
     println!("had it all after {took:.1?}, while {rate} names a second came");
     assert!(rate >= if IS_OPTIMISED { 4_500 } else { 100 }, "{rate} names a second");
@@ -157,7 +162,9 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
 async fn pause_of_writes(cluster: &Cluster, through: NodeId, to: NodeId) -> Duration {
     let registry = cluster.nodes[&through].registry.clone();
     let writing = tokio::spawn(async move {
-        let (began, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
+        let began = Instant::now();
+        let mut last = Instant::now();
+        let mut longest = Duration::ZERO;
         while began.elapsed() < Duration::from_secs(3) {
             if registry.execute(register("n", "a"), &command_call(2_000)).await.is_ok() {
                 longest = longest.max(last.elapsed());
@@ -179,7 +186,8 @@ async fn leadership_moves_to_a_restarted_node_as_fast_as_to_any_other() {
     let mut cluster = Cluster::start_tuned(3, |config| config.timing = Timing::default()).await;
     let through = cluster.leader().await;
     let mut to = through % 3 + 1;
-    let (mut plain, mut restarted) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut restarted = Vec::new();
     for _ in 0..10 {
         for (pauses, is_restarted) in [(&mut plain, false), (&mut restarted, true)] {
             if is_restarted {

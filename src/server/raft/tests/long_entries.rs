@@ -117,7 +117,8 @@ async fn tear(file: &str, len: usize) {
         let (first, before) = as_killed(data.path());
         store.blocking_append([long_entry(1, 10, len)]).await.unwrap();
         let (second, after) = as_killed(data.path());
-        let (old, whole) = (fs::read(before.join(file)).unwrap(), fs::read(after.join(file)).unwrap());
+        let old = fs::read(before.join(file)).unwrap();
+        let whole = fs::read(after.join(file)).unwrap();
         // After a pause the journal begins again. Then more than one file has changed.
         if file != "journal" || old[..8] == whole[..8] {
             break ((first, second), before, old, whole);
@@ -126,7 +127,8 @@ async fn tear(file: &str, len: usize) {
     let common = old.iter().zip(&whole).take_while(|(old, new)| old == new).count();
     let end = whole.len() - whole.iter().rev().take_while(|byte| **byte == 0).count();
     assert!(end > common + len);
-    let (mut torn, mut complete) = (0, 0);
+    let mut torn = 0;
+    let mut complete = 0;
     for cut in (common..end).step_by((end - common) / 12).chain([end]) {
         let (_guard, copy) = as_killed(&before);
         // New bytes up to the cut, and old bytes after it.

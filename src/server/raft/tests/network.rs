@@ -46,7 +46,8 @@ async fn answer(accepted: &mut tokio::sync::mpsc::Receiver<Link>, count: usize, 
 /// transfer is sent only once, so losing it leaves the cluster without a leader for half a second.
 #[tokio::test]
 async fn a_leadership_transfer_reaches_a_restarted_peer() {
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let mut accepted = two.accept(Purpose::Election);
     tokio::spawn(async move {
         for _ in 0..3 {
@@ -66,7 +67,8 @@ async fn a_leadership_transfer_reaches_a_restarted_peer() {
 #[tokio::test]
 async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
     const HEARTBEAT: Duration = Duration::from_millis(300);
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let late = InjectedFault { delay: HEARTBEAT * 2 / 3, ..InjectedFault::default() };
     one.faults().set([((2, Direction::Incoming), late)]);
     let mut accepted = two.accept(Purpose::Heartbeat);
@@ -103,13 +105,16 @@ async fn the_commits_of_a_steady_writer_travel_with_the_next_entry_and_the_last_
         counter.fetch_add(1, Ordering::Relaxed);
     });
 
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let mut accepted = two.accept(Purpose::Replication);
     let mut client = client(one, &two, Purpose::Replication).await;
     let answers = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
     let follower = async {
         let mut link = accepted.recv().await.unwrap();
-        let (mut entries, mut commits_alone, mut committed) = (Vec::new(), 0, 0);
+        let mut entries = Vec::new();
+        let mut commits_alone = 0;
+        let mut committed = 0;
         while committed < WRITES {
             let request = message::decode_request(link.reader.recv().await.unwrap()).unwrap();
             let RaftRequest::Append(append) = request else { panic!("not an append") };

@@ -94,7 +94,8 @@ fn a_membership_with_an_empty_set_of_voters_or_a_voter_without_an_address_is_not
 #[test]
 fn an_answer_with_an_absurd_term_is_refused() {
     let sent = Vote::new(7, 1);
-    let (later, absurd) = (Vote::new(9, 2), Vote::new(u64::MAX, 2));
+    let later = Vote::new(9, 2);
+    let absurd = Vote::new(u64::MAX, 2);
     for (vote, fits) in [(later, true), (absurd, false)] {
         let mut answers = [
             RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)),
@@ -109,7 +110,8 @@ fn an_answer_with_an_absurd_term_is_refused() {
 #[test]
 fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
     let sent = Vote::new_committed(7, 1);
-    let (for_peer, for_other) = (Vote::new(9, 2), Vote::new(9, 3));
+    let for_peer = Vote::new(9, 2);
+    let for_other = Vote::new(9, 3);
     for (shown, taken) in
         [(Vote::new(9, 1), for_peer), (Vote::new_committed(9, 1), for_peer), (for_other, for_other), (sent, sent)]
     {
@@ -135,7 +137,8 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.register(leader, "before", "a").await.unwrap();
-    let (hostile, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let hostile = leader % 3 + 1;
+    let victim = (leader + 1) % 3 + 1;
     cluster.stop(hostile).await;
     let links = cluster.stranger(hostile).await;
     let at = cluster.address(victim);
@@ -181,7 +184,8 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
 /// once exceeded a frame, and all calls through this node failed.
 #[tokio::test]
 async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_requests() {
-    let (one, two) = (links(1).await, links(2).await);
+    let one = links(1).await;
+    let two = links(2).await;
     let answer = |ask: ForwardRequest, _| {
         let ForwardRequest::KeepAlive(keep) = ask else { panic!("{ask:?}") };
         std::future::ready(Ok(ForwardReply::KeptAlive { leases: Vec::new(), revision: keep.leases.len() as u64 }))

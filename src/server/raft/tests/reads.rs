@@ -18,7 +18,8 @@ fn gated_rounds() -> (Rounds<u64>, watch::Receiver<u64>, Arc<AtomicU64>, watch::
     let written = Arc::new(AtomicU64::new(0));
     let at = written.clone();
     let rounds = rounds(move || {
-        let (found, mut may_end) = (at.load(Ordering::SeqCst), may_end.clone());
+        let found = at.load(Ordering::SeqCst);
+        let mut may_end = may_end.clone();
         began.send_modify(|rounds| *rounds += 1);
         let round = *began.borrow();
         async move {

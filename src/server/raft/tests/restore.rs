@@ -29,7 +29,8 @@ async fn c11_leases_are_restored_from_a_backup() {
         table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
     let dir = temporary();
-    let (file, data) = (dir.path().join("backup"), dir.path().join("data"));
+    let file = dir.path().join("backup");
+    let data = dir.path().join("data");
     write(&file, table);
     restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None).await.unwrap();
     let store = SnapshotStore::open(&test_world(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
@@ -60,8 +61,11 @@ fn a_backup_with_names_that_are_now_invalid_is_still_read() {
 #[test]
 fn a_backup_whose_parts_do_not_fit_together_is_refused() {
     let mut table = Table::default();
-    let (name, group) = ("n".parse().unwrap(), "g".parse().unwrap());
-    let (owner, member, lease) = ("a".parse().unwrap(), "m".parse().unwrap(), || Some("l".parse().unwrap()));
+    let name = "n".parse().unwrap();
+    let group = "g".parse().unwrap();
+    let owner = "a".parse().unwrap();
+    let member = "m".parse().unwrap();
+    let lease = || Some("l".parse().unwrap());
     for action in [
         Action::CreateLease { lease: lease(), ttl_ms: 60_000, credential: None },
         Action::Register { name, owner, meta: Meta::empty(), lease: lease(), condition: Condition::Free },

@@ -18,7 +18,8 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(flaws: &[Flaw]) -> Re
     let leader = cluster.leader().await;
     let late = leader % 3 + 1;
     cluster.delay(late, Duration::from_millis(60));
-    let (registry, mut has_lagged) = (cluster.flawed(late, flaws), false);
+    let registry = cluster.flawed(late, flaws);
+    let mut has_lagged = false;
     for at in 0..5 {
         let name = format!("n{at}");
         cluster.register(leader, &name, "a").await.unwrap();

@@ -33,7 +33,8 @@ fn content(names: usize) -> SnapshotContent {
     let mut content = SnapshotContent::default();
     for at in 0..names {
         let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(1_000)).parse::<Meta>().unwrap();
-        let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
+        let name = format!("name-{at}").parse().unwrap();
+        let owner = "owner".parse().unwrap();
         let action = Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
         content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
@@ -130,7 +131,9 @@ fn an_incomplete_snapshot_changes_nothing() {
     let kept = content(300);
     store.build(&meta(5), &kept).unwrap();
     let whole = pieces(&content(500));
-    let (mut swapped, mut flipped, mut longer) = (whole.clone(), whole.clone(), whole.clone());
+    let mut swapped = whole.clone();
+    let mut flipped = whole.clone();
+    let mut longer = whole.clone();
     swapped.swap(1, 3);
     flipped[0][0] ^= 1;
     longer.push(vec![7]);
@@ -189,7 +192,8 @@ async fn s4_a_store_has_at_most_two_snapshots() {
     let sent = store.current().unwrap().snapshot;
     store.build(&meta(9), &content(10)).unwrap();
 
-    let (permit, received) = (store.reserve().await, store.draft().unwrap());
+    let permit = store.reserve().await;
+    let received = store.draft().unwrap();
     assert!(sent.piece(0).is_err(), "a slow peer must not keep a third snapshot");
     view.want_snapshot(true);
     assert!(machine.try_create_snapshot_builder(false).await.is_none(), "none is built while one arrives");
@@ -218,7 +222,8 @@ async fn the_same_snapshot_is_not_written_twice() {
 }
 
 fn registration(name: &str) -> Proposal {
-    let (name, owner) = (name.parse().unwrap(), "owner".parse().unwrap());
+    let name = name.parse().unwrap();
+    let owner = "owner".parse().unwrap();
     let action = Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free };
     Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
 }
@@ -277,7 +282,8 @@ async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
     let data = directory();
-    let ((arrived, arrivals), (go, gate)) = (channel(), channel());
+    let (arrived, arrivals) = channel();
+    let (go, gate) = channel();
     // The first sync belongs to the opening.
     go.send(()).unwrap();
     let store = SnapshotStore::open(&test_world(), data.path(), false, Box::new(Gate { arrived, go: gate })).unwrap();
@@ -311,7 +317,8 @@ async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() 
     drop(old);
 
     let other = sled::Config::new().temporary(true).open().unwrap();
-    let ((begun, has_begun), (end, may_end)) = (channel(), channel::<()>());
+    let (begun, has_begun) = channel();
+    let (end, may_end) = channel::<()>();
     let may_end = Mutex::new(may_end);
     other.set_merge_operator(move |_: &[u8], _: Option<&[u8]>, _: &[u8]| {
         begun.send(()).unwrap();

@@ -69,7 +69,8 @@ pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
     let written =
         || fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap()).max();
     loop {
-        let (copy, before) = (directory(), written());
+        let copy = directory();
+        let before = written();
         let to = copy.path().join("copy");
         copy_all(path, &to);
         // A purge may be under way, and a kill never leaves a mix of two points in time.
@@ -182,7 +183,8 @@ impl Barrier for Gate {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn appends_wait_for_the_sync_that_began_after_them_and_are_confirmed_in_order() {
     let data = directory();
-    let ((arrived, arrivals), (go, gate)) = (channel(), channel());
+    let (arrived, arrivals) = channel();
+    let (go, gate) = channel();
     go.send(()).unwrap();
     go.send(()).unwrap();
     // Two syncs belong to the opening.
@@ -226,7 +228,8 @@ impl Barrier for Failing {
 #[tokio::test]
 async fn a_failed_sync_is_reported_once_and_is_final() {
     let data = directory();
-    let (fails, errors) = (Arc::new(Mutex::new(false)), Arc::new(Mutex::new(Vec::new())));
+    let fails = Arc::new(Mutex::new(false));
+    let errors = Arc::new(Mutex::new(Vec::new()));
     let fatal = errors.clone();
     let world = test_world().on_fatal(move |line| fatal.lock().unwrap().push(line.to_owned()));
     let barrier = Box::new(Failing(fails.clone()));

@@ -219,7 +219,8 @@ fn leases_end_and_writes_go_on_while_the_disk_hangs_under_the_clock_mark() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
         let mark = || test.world().disk.read(&cluster.directory.path().join("1/ap/clock")).unwrap();
-        let (before, began) = (mark(), Instant::now());
+        let before = mark();
+        let began = Instant::now();
         test.machine().change_disk(|disk| disk.hangs = true);
         // The mark is due, and has not been passed.
         cluster.clock.ahead_ms.store(40_000, Ordering::Relaxed);

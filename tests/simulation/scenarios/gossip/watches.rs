@@ -132,7 +132,8 @@ async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
     for action in actions {
         execute(action).await;
     }
-    let (mut view, mut events) = (View::default(), Vec::<Vec<String>>::new());
+    let mut view = View::default();
+    let mut events = Vec::<Vec<String>>::new();
     while !events.last().is_some_and(|last| last.iter().any(|kind| kind == "left lease_expired")) {
         let WatchEvent::Change(event) = next(&mut reader).await.event else { continue };
         event.changes.iter().for_each(|change| view.apply(change).unwrap());
@@ -144,8 +145,8 @@ async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
 #[test]
 fn a10_the_same_commands_make_the_same_events_in_both_modes() {
     simulated(async |_, test| {
-        let (ap, cp) =
-            (Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await, raft::start(&test, 1).await);
+        let ap = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
+        let cp = raft::start(&test, 1).await;
         let leader = &cp.nodes[&cp.leader().await];
         let (of_ap, of_cp) =
             tokio::join!(events_of_commands(&*ap.nodes[&1].gossip.registry), events_of_commands(&*leader.registry));
@@ -305,7 +306,8 @@ fn a15_a_watcher_gets_unsure_before_an_end_that_a_cut_has_caused_however_late_it
         until_sure(&mut slow).await;
         let before = position(&mut slow).await;
 
-        let (lease, call) = (text("l"), CommandOptions { acks: 2, ..CommandOptions::new(soon()) });
+        let lease = text("l");
+        let call = CommandOptions { acks: 2, ..CommandOptions::new(soon()) };
         let actions = vec![create_lease(&lease, 3_000), join("m", Some(&lease))];
         cluster.nodes[&2].gossip.registry.batch(actions, &call).await.unwrap();
         cluster.cut(&[1]);

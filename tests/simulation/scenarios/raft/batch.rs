@@ -93,7 +93,8 @@ fn a_batch_is_applied_as_a_whole_or_not_at_all_when_leaders_change() {
             let through = leader % 3 + 1;
             let registry = cluster.nodes[&through].registry.clone();
             let sending = tokio::spawn(async move {
-                let (mut sent, until) = (Vec::new(), Instant::now() + Duration::from_millis(900));
+                let mut sent = Vec::new();
+                let until = Instant::now() + Duration::from_millis(900);
                 while Instant::now() < until {
                     let prefix = format!("r{round}b{}-", sent.len());
                     // Several pieces each.

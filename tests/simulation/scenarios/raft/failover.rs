@@ -17,7 +17,8 @@ use crate::scenarios::simulated;
 
 /// Timeouts so long that they cause no election during a test.
 fn long_timeouts(config: &mut RaftConfig) {
-    let (election_min, election_max) = (Duration::from_secs(30), Duration::from_secs(60));
+    let election_min = Duration::from_secs(30);
+    let election_max = Duration::from_secs(60);
     config.timing = Timing { election_min, election_max, ..timing() };
 }
 
@@ -112,7 +113,8 @@ fn one_follower_that_suspects_the_leader_cannot_depose_it() {
             let answer = rpc::decode_response(&link.reader.recv().await.unwrap()).unwrap();
             assert!(matches!(answer, RaftResponse::Append(_)));
         };
-        let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let one = leader % 3 + 1;
+        let other = (leader + 1) % 3 + 1;
         deceive(one).await;
         tokio::time::sleep(timing().election_max * 2).await;
         assert_eq!((cluster.leader().await, cluster.nodes[&leader].status().term), (leader, term));
@@ -133,7 +135,8 @@ fn a_leader_that_is_cut_off_is_replaced_sooner_than_one_that_is_busy() {
     simulated(async |_, test| {
         // A busy leader has both timeouts, one after the other: twelve seconds at least.
         let cluster = start_tuned(&test, 3, |config| {
-            let (election_min, election_max) = (Duration::from_secs(4), Duration::from_secs(8));
+            let election_min = Duration::from_secs(4);
+            let election_max = Duration::from_secs(8);
             config.timing = Timing { election_min, election_max, ..timing() };
         })
         .await;

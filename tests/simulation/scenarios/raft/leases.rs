@@ -23,7 +23,9 @@ const TTL_MS: u64 = 6_000;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn register(name: &str, owner: &str, lease: &str, condition: Condition) -> Action {
-    let (name, owner, meta) = (name.parse().unwrap(), owner.parse().unwrap(), "{}".parse().unwrap());
+    let name = name.parse().unwrap();
+    let owner = owner.parse().unwrap();
+    let meta = "{}".parse().unwrap();
     Action::Register { name, owner, meta, lease: Some(id(lease)), condition }
 }
 

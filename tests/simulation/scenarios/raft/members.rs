@@ -102,7 +102,8 @@ fn a_follower_does_not_forward_the_removal_of_another_node() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
-        let (follower, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let follower = leader % 3 + 1;
+        let victim = (leader + 1) % 3 + 1;
         let remove = MembershipChange::Remove { node: victim };
         let reply = cluster.nodes[&follower].registry.change(remove, &command_call(8_000)).await;
         assert_eq!(reply, Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })));
@@ -115,7 +116,8 @@ fn a_change_that_would_lose_the_majority_is_refused_but_a_dead_node_can_be_remov
     simulated(async |_, test| {
         let mut cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
-        let (dead, live) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let dead = leader % 3 + 1;
+        let live = (leader + 1) % 3 + 1;
         cluster.stop(dead).await;
         // The node is given up after two election timeouts.
         tokio::time::sleep(Duration::from_millis(1_500)).await;
@@ -141,7 +143,8 @@ fn leadership_moves_to_the_chosen_node_and_a_removed_leader_hands_over_first() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
-        let (successor, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let successor = leader % 3 + 1;
+        let third = (leader + 1) % 3 + 1;
         let asked = change_members(&cluster, third, MembershipChange::Lead { node: Some(successor) }).await;
         assert_eq!(asked, Ok(Ok(MembershipOutcome::Leads { node: successor })));
         assert_eq!(cluster.leader().await, successor);
@@ -169,7 +172,9 @@ fn concurrent_changes_through_all_nodes_are_serialised() {
             cluster.newcomer(id).await;
         }
         let add = |node: NodeId| (node, addition(node, &cluster.address(node)));
-        let (four, five, six) = (add(4), add(5), add(6));
+        let four = add(4);
+        let five = add(5);
+        let six = add(6);
         // One of the changes is requested twice.
         let calls = [&four, &five, &six, &four]
             .into_iter()
@@ -213,7 +218,8 @@ fn the_next_leader_finishes_an_interrupted_change() {
             cluster.cut(&[leader]);
             // Not requested from or through the removed node: if the change was made before the
             // cut, that node is never notified.
-            let (next, beside) = (others[0], others[1]);
+            let next = others[0];
+            let beside = others[1];
             until("those that stay have another leader", || {
                 let seen = [next, beside].map(|node| cluster.nodes[&node].status().leader);
                 seen[0] == seen[1] && seen[0].is_some_and(|seen| seen != leader)

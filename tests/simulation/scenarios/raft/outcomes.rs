@@ -35,7 +35,8 @@ async fn page(node: &RaftNode, page: &Page) -> (Vec<String>, Option<String>, u64
 }
 
 async fn all_names(node: &RaftNode) -> BTreeSet<String> {
-    let (mut all, mut at) = (BTreeSet::new(), Page { limit: 1000, ..Page::default() });
+    let mut all = BTreeSet::new();
+    let mut at = Page { limit: 1000, ..Page::default() };
     loop {
         let (names, next, _) = page(node, &at).await;
         all.extend(names);
@@ -91,7 +92,8 @@ fn reported_outcomes_are_true_while_leaders_are_cut_off() {
             cluster.cut(&[]);
             tokio::time::sleep(timing().election_min * 2).await;
         }
-        let (mut tokens, mut results) = (BTreeSet::new(), Vec::new());
+        let mut tokens = BTreeSet::new();
+        let mut results = Vec::new();
         for writer in writers {
             let of_one = writer.await.unwrap();
             let mut last = 0;
@@ -137,7 +139,8 @@ fn a_cut_off_leaders_read_is_never_older_than_a_write_acknowledged_elsewhere() {
         let majority = (1..=3).filter(|id| *id != old).collect::<Vec<_>>();
         cluster.cut(&[old]);
         let cut_at = Instant::now();
-        let (mut acknowledged, mut answered) = (None, 0);
+        let mut acknowledged = None;
+        let mut answered = 0;
         while cut_at.elapsed() < timing().election_max * 6 {
             let wanted = acknowledged.clone().unwrap_or_else(|| "before".to_owned());
             let query = Query::Whereis { name: wanted.parse().unwrap(), token: None };
@@ -185,7 +188,8 @@ fn a_list_and_the_watch_from_its_first_pages_revision_make_the_state() {
                 }
             }
         });
-        let (mut state, mut first) = (BTreeMap::<String, usize>::new(), None);
+        let mut state = BTreeMap::<String, usize>::new();
+        let mut first = None;
         let mut at = Page { limit: 10, ..Page::default() };
         for round in 0.. {
             let (names, next, revision) = page(&cluster.nodes[&(round % 3 + 1)], &at).await;

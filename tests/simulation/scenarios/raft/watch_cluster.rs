@@ -48,7 +48,8 @@ fn the_initial_state_and_later_changes_are_consistent_under_writes() {
             }
         });
         let mut watch = begin(&cluster.nodes[&1], WatchFrom::Now, true).await.unwrap();
-        let (mut state, mut order) = (BTreeMap::new(), Vec::new());
+        let mut state = BTreeMap::new();
+        let mut order = Vec::new();
         let synced = loop {
             let message = next(&mut watch).await.unwrap();
             match message.event {
@@ -84,7 +85,8 @@ fn a_watch_from_now_does_not_send_earlier_writes() {
         let leader = cluster.leader().await;
         for at in 0..10 {
             let through = at % 3 + 1;
-            let (registry, call) = (&cluster.nodes[&leader].registry, command_call(5_000));
+            let registry = &cluster.nodes[&leader].registry;
+            let call = command_call(5_000);
             let granted = registry.execute(register(&format!("n{at}"), "a"), &call).await.unwrap();
             let acknowledged = number(&granted.revision);
             let mut watch = begin(&cluster.nodes[&through], WatchFrom::Now, false).await.unwrap();
@@ -170,7 +172,8 @@ fn a_cut_off_nodes_watch_does_not_look_healthy_and_goes_on_after_the_heal() {
             let through = cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
             cluster.register(through, &format!("during{round}"), "a").await.unwrap();
             cluster.cut(&[]);
-            let (mut received, mut is_well) = (None, false);
+            let mut received = None;
+            let mut is_well = false;
             while received.is_none() || !is_well {
                 match next(&mut watch).await.unwrap().event {
                     WatchEvent::Change(event) => assert_eq!(received.replace(number(&event.revision)), None),
@@ -259,7 +262,8 @@ async fn write(cluster: &Cluster, through: NodeId, at: u64) -> Result<Reply<Outc
         4 => Action::Unregister { name: format!("n{}", (at - 2) % 50).parse().unwrap(), token: None },
         _ => {
             let meta = format!("{{\"at\":{at}}}").parse().unwrap();
-            let (name, owner) = (name.parse().unwrap(), "a".parse().unwrap());
+            let name = name.parse().unwrap();
+            let owner = "a".parse().unwrap();
             Action::Register { name, owner, meta, lease: None, condition: Condition::Free }
         }
     };
@@ -269,7 +273,8 @@ async fn write(cluster: &Cluster, through: NodeId, at: u64) -> Result<Reply<Outc
 /// A reader moves from node to node as the nodes that serve it die in the middle of their messages.
 async fn a_reader_follows_through_leader_deaths(test: &Process, flaws: Vec<Flaw>) -> Result<(), String> {
     let mut cluster = start(test, 3).await;
-    let (mut reader, mut acknowledged) = (Reader { flaws, ..Reader::default() }, BTreeMap::new());
+    let mut reader = Reader { flaws, ..Reader::default() };
+    let mut acknowledged = BTreeMap::new();
     let mut at = 0;
     for _ in 0..2 {
         let leader = cluster.leader().await;

@@ -114,7 +114,8 @@ async fn a_lease_that_the_registry_has_ended_is_lost_at_once() {
 
 #[tokio::test]
 async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
-    let (unaware, aware) = (Scripted::new(Mode::Ap), Scripted::new(Mode::Ap));
+    let unaware = Scripted::new(Mode::Ap);
+    let aware = Scripted::new(Mode::Ap);
     let servers = [server(&unaware).await, server(&aware).await];
     says(&unaware, Err(Refusal::LeaseUnknown));
     says(&aware, Ok(kept()));
@@ -131,7 +132,8 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
 
 #[tokio::test]
 async fn a_single_lease_is_lost_when_another_server_is_sure_and_lacks_it_too() {
-    let (here, sure) = (Scripted::new(Mode::Ap), Scripted::new(Mode::Ap));
+    let here = Scripted::new(Mode::Ap);
+    let sure = Scripted::new(Mode::Ap);
     let servers = [server(&here).await, server(&sure).await];
     *here.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
     *sure.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Refused(Refusal::LeaseUnknown)));

@@ -199,7 +199,8 @@ proptest! {
         }
         let whole = Query::Names { page: Page::default() };
         let Answer::Entries { entries: whole, next: None } = table.query(&whole) else { panic!("one page holds all") };
-        let (mut pieces, mut after) = (Vec::new(), None);
+        let mut pieces = Vec::new();
+        let mut after = None;
         loop {
             let query = Query::Names { page: Page { prefix: String::new(), after: after.clone(), limit } };
             let Answer::Entries { entries, next } = table.query(&query) else { panic!("names are entries") };
@@ -299,7 +300,8 @@ fn create(lease: &str) -> Action {
 }
 
 fn join(member: usize, lease: &str) -> Action {
-    let (group, member) = ("g".parse().unwrap(), format!("m{member:06}").parse().unwrap());
+    let group = "g".parse().unwrap();
+    let member = format!("m{member:06}").parse().unwrap();
     Action::Join { group, member, meta: "{}".parse().unwrap(), lease: Some(lease.parse().unwrap()) }
 }
 

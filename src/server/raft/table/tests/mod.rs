@@ -49,12 +49,14 @@ fn one_page_reads_only_a_part_of_a_large_group() {
     let mut table = Table::default();
     let group = "g".parse::<Group>().unwrap();
     for at in 0..25_000_u64 {
-        let (group, member) = (group.clone(), format!("m{at:05}").parse().unwrap());
+        let group = group.clone();
+        let member = format!("m{at:05}").parse().unwrap();
         let action = Action::Join { group, member, meta: Meta::empty(), lease: None };
         let node = if at % 10_000 == 1 { 2 } else { 1 };
         table.apply(&Command { action, node, at: UnixMillis(0) }, &mut Events::default());
     }
-    let (mut pages, mut page) = (Vec::new(), Page::default());
+    let mut pages = Vec::new();
+    let mut page = Page::default();
     loop {
         let query = Query::Members { group: group.clone(), page: page.clone(), node: Some(2) };
         let Answer::Entries { entries, next } = table.query(&query) else { panic!("members are entries") };

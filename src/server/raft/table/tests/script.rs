@@ -158,7 +158,8 @@ impl Script {
                     (None, None, false, false, false) => Condition::Free,
                 };
                 let lease = lease.map(|id| id.parse()).transpose()?;
-                let (name, owner) = (name.parse()?, owner.parse()?);
+                let name = name.parse()?;
+                let owner = owner.parse()?;
                 self.apply(Action::Register { name, owner, meta: meta(text)?, lease, condition })
             }
             ScriptCommand::Unregister { name, token } => {
@@ -260,7 +261,9 @@ impl Script {
             Answer::Lease(status) => {
                 let entries = status.entries.iter().map(key_text).collect::<Vec<_>>().join("; ");
                 let by = status.info.credential.map_or(String::new(), |by| format!(" of {by}"));
-                let (id, left, ttl) = (status.info.lease, status.expires_in_ms, status.info.ttl_ms);
+                let id = status.info.lease;
+                let left = status.expires_in_ms;
+                let ttl = status.info.ttl_ms;
                 format!("{id}{by}, {left} of {ttl} ms left: {}", list_text(entries, status.next))
             }
             Answer::Leases { leases, next } => {
