@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use quorate_check::models::{
-    KvOp, KvRet, KvSpec, NameCall, NameOp, NameRet, RegisterOp, RegisterRet, RegisterSpec, TokenValue, Value,
-    check_names,
+    KvOp, KvRet, KvSpec, NameCall, NameOp, NameRet, RegisterOp, RegisterRet, RegisterSpec,
+    TokenValue, Value, check_names,
 };
 use quorate_check::{Budget, Call, CheckResult, check, export};
-use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, ToyKv, ToyName, ToyRegister};
+use test_support::generated_histories::{
+    self, FLAWS, SeededRng, Shape, ToyKv, ToyName, ToyRegister,
+};
 use test_support::porcupine;
 
 fn shape(calls: usize, processes: usize, open_percent: usize) -> Shape {
@@ -19,7 +21,12 @@ fn shape(calls: usize, processes: usize, open_percent: usize) -> Shape {
 }
 
 /// Generates calls over many names, with the given number of concurrent processes per name.
-fn many_names(name_count: usize, calls: usize, processes: usize, open_percent: usize) -> Vec<NameCall> {
+fn many_names(
+    name_count: usize,
+    calls: usize,
+    processes: usize,
+    open_percent: usize,
+) -> Vec<NameCall> {
     let mut all = Vec::new();
     for name in 0..name_count {
         let made = generated_histories::run(
@@ -39,7 +46,13 @@ fn stale_name(mut calls: Vec<NameCall>) -> Vec<NameCall> {
     let owner = || std::sync::Arc::from("late");
     let token = || Some(TokenValue::Number(1 << 60));
     let mut add = |op, ret, at| {
-        let call = Call { process: 1 << 40, op, invoke: end + at, complete: Some(end + at + 1), result: ret };
+        let call = Call {
+            process: 1 << 40,
+            op,
+            invoke: end + at,
+            complete: Some(end + at + 1),
+            result: ret,
+        };
         calls.push(NameCall { name: name.clone(), call });
     };
     add(NameOp::Unregister { token: None }, None, 1);
@@ -50,10 +63,18 @@ fn stale_name(mut calls: Vec<NameCall>) -> Vec<NameCall> {
 }
 
 /// Appends a violation: a register is written twice, and a later read returns the first value.
-fn stale_register(mut calls: Vec<Call<RegisterOp, RegisterRet>>) -> Vec<Call<RegisterOp, RegisterRet>> {
+fn stale_register(
+    mut calls: Vec<Call<RegisterOp, RegisterRet>>,
+) -> Vec<Call<RegisterOp, RegisterRet>> {
     let end = calls.iter().filter_map(|call| call.complete).max().unwrap();
     let mut add = |op, ret, at| {
-        calls.push(Call { process: 1 << 40, op, invoke: end + at, complete: Some(end + at + 1), result: Some(ret) });
+        calls.push(Call {
+            process: 1 << 40,
+            op,
+            invoke: end + at,
+            complete: Some(end + at + 1),
+            result: Some(ret),
+        });
     };
     add(RegisterOp::Write(Value::Int(0)), RegisterRet::Done, 1);
     add(RegisterOp::Write(Value::Int(1)), RegisterRet::Done, 3);
@@ -88,7 +109,8 @@ fn kv(seeds: u64) -> Vec<Vec<Call<KvOp, KvRet>>> {
 }
 
 fn judge(calls: &[Call<RegisterOp, RegisterRet>]) -> CheckResult {
-    let verdict = check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), calls, &Budget::unlimited());
+    let verdict =
+        check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), calls, &Budget::unlimited());
     assert!(!matches!(verdict, CheckResult::Unknown(_)));
     verdict
 }
@@ -101,16 +123,29 @@ fn judge_names(calls: &[NameCall]) -> CheckResult {
 
 fn benches(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("checker");
-    group.sample_size(10).warm_up_time(Duration::from_millis(500)).measurement_time(Duration::from_secs(3));
+    group
+        .sample_size(10)
+        .warm_up_time(Duration::from_millis(500))
+        .measurement_time(Duration::from_secs(3));
 
     let calls = many_names(100, 100_000, 10, 1);
-    group.bench_function("100,000 calls, 100 names, 1 % open", |b| b.iter(|| judge_names(black_box(&calls))));
+    group.bench_function("100,000 calls, 100 names, 1 % open", |b| {
+        b.iter(|| judge_names(black_box(&calls)))
+    });
     let calls = many_names(1, 100_000, 10, 0);
     group.bench_function("100,000 calls, one name", |b| b.iter(|| judge_names(black_box(&calls))));
     let calls = stale_name(calls);
-    group.bench_function("100,000 calls, one name, a stale read", |b| b.iter(|| judge_names(black_box(&calls))));
-    let calls = generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut SeededRng::new(0));
-    group.bench_function("100,000 calls, one register of 5 values", |b| b.iter(|| judge(black_box(&calls))));
+    group.bench_function("100,000 calls, one name, a stale read", |b| {
+        b.iter(|| judge_names(black_box(&calls)))
+    });
+    let calls = generated_histories::run(
+        ToyRegister::new(5, true),
+        shape(100_000, 10, 0),
+        &mut SeededRng::new(0),
+    );
+    group.bench_function("100,000 calls, one register of 5 values", |b| {
+        b.iter(|| judge(black_box(&calls)))
+    });
     let calls = stale_register(calls);
     group.bench_function("100,000 calls, one register of 5 values, a stale read", |b| {
         b.iter(|| judge(black_box(&calls)));
@@ -138,9 +173,16 @@ fn beside_porcupine(_: &mut Criterion) {
         Ok(porcupine) => porcupine,
         Err(why) => return println!("beside porcupine: skipped: {why}"),
     };
-    let one_register =
-        generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut SeededRng::new(0));
-    let a_tenth = generated_histories::run(ToyRegister::new(5, true), shape(10_000, 10, 0), &mut SeededRng::new(0));
+    let one_register = generated_histories::run(
+        ToyRegister::new(5, true),
+        shape(100_000, 10, 0),
+        &mut SeededRng::new(0),
+    );
+    let a_tenth = generated_histories::run(
+        ToyRegister::new(5, true),
+        shape(10_000, 10, 0),
+        &mut SeededRng::new(0),
+    );
     let cases = [
         ("100 histories like etcd's of 2014", like_etcd(100)),
         (
@@ -160,16 +202,22 @@ fn beside_porcupine(_: &mut Criterion) {
         });
         let theirs = porcupine.judge(&files.collect::<Vec<_>>());
         let began = Instant::now();
-        let ours = histories.iter().map(|history| judge(black_box(history)).is_linearizable()).collect::<Vec<_>>();
+        let ours = histories
+            .iter()
+            .map(|history| judge(black_box(history)).is_linearizable())
+            .collect::<Vec<_>>();
         let took = began.elapsed();
         let mut finished = 0;
-        for (ours, theirs) in ours.iter().zip(&theirs).filter(|(_, theirs)| theirs.verdict != "unknown") {
+        for (ours, theirs) in
+            ours.iter().zip(&theirs).filter(|(_, theirs)| theirs.verdict != "unknown")
+        {
             assert_eq!(*ours, theirs.verdict == "linearizable", "{what}");
             finished += 1;
         }
         let their_time: Duration = theirs.iter().map(|judged| judged.took).sum();
         println!(
-            "{what}: {took:.2?}; porcupine {their_time:.2?} ({finished} of {} finished), {:.1} times as long",
+            "{what}: {took:.2?}; porcupine {their_time:.2?} ({finished} of {} finished), {:.1} \
+             times as long",
             theirs.len(),
             their_time.as_secs_f64() / took.as_secs_f64()
         );

@@ -93,7 +93,9 @@ impl Pair {
         self.steps += 1;
         for effect in effects {
             match effect {
-                Effect::Send { to, message, .. } if self.is_linked => self.sent.push_back((to, message.straight())),
+                Effect::Send { to, message, .. } if self.is_linked => {
+                    self.sent.push_back((to, message.straight()))
+                }
                 Effect::Unfinished => self.unfinished.extend([node]),
                 _ => {}
             }
@@ -110,7 +112,9 @@ impl Pair {
             while let Some(node) = self.unfinished.pop_first() {
                 self.step(node, Core::tick);
                 while let Some((to, envelope)) = self.sent.pop_front() {
-                    self.step(to, |core, now, effects| core.receive(3 - to, envelope, now, effects));
+                    self.step(to, |core, now, effects| {
+                        core.receive(3 - to, envelope, now, effects)
+                    });
                 }
             }
         }
@@ -122,7 +126,8 @@ impl Pair {
     }
 
     fn lease(&mut self, ttl_ms: u64) -> LeaseId {
-        let create = Action::CreateLease { lease: None, ttl_ms, credential: Some("team".parse().unwrap()) };
+        let create =
+            Action::CreateLease { lease: None, ttl_ms, credential: Some("team".parse().unwrap()) };
         match self.step(1, |core, now, _| core.execute(None, &create, now)).outcome {
             Outcome::LeaseCreated { lease, .. } => lease,
             other => panic!("{other:?}"),
@@ -145,7 +150,10 @@ impl Pair {
         let longest = std::mem::take(&mut self.longest);
         self.longest_of_all = self.longest_of_all.max(longest);
         let names = self.nodes.each_ref().map(|core| core.status(self.now()).names);
-        println!("{what:<48} {steps:>9} steps, the longest {longest:>8.1?}; names {} and {}", names[0], names[1]);
+        println!(
+            "{what:<48} {steps:>9} steps, the longest {longest:>8.1?}; names {} and {}",
+            names[0], names[1]
+        );
     }
 }
 

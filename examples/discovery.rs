@@ -16,7 +16,8 @@ type Failure = Box<dyn Error + Send + Sync>;
 /// Is found at this address until Ctrl-C.
 pub async fn serve(client: Client, address: String) -> Result<(), Failure> {
     // The client joins again by itself, whatever happens to the registry.
-    let membership = Group::new(&client, "web")?.join(address.as_str(), "{}", Duration::from_secs(10)).await?;
+    let membership =
+        Group::new(&client, "web")?.join(address.as_str(), "{}", Duration::from_secs(10)).await?;
     tokio::signal::ctrl_c().await?;
     membership.leave().await?;
     Ok(())

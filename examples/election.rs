@@ -26,5 +26,9 @@ pub async fn lead(client: Client, me: String) -> Result<(), Failure> {
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let me = std::env::args().nth(1).ok_or("who are you? cargo run --example election -- NAME")?;
-    lead(Client::builder().endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402"]).build()?, me).await
+    lead(
+        Client::builder().endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402"]).build()?,
+        me,
+    )
+    .await
 }

@@ -13,7 +13,11 @@ use quorate_client::{Client, Entry, Group, Mode};
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Is in the room until Ctrl-C, and shows who is there each time that changes.
-pub async fn be_there(client: Client, me: String, show: impl Fn(Vec<Entry>)) -> Result<(), Failure> {
+pub async fn be_there(
+    client: Client,
+    me: String,
+    show: impl Fn(Vec<Entry>),
+) -> Result<(), Failure> {
     let room = Group::new(&client, "room-7")?;
     let membership = room.join(me.as_str(), r#"{"typing":false}"#, Duration::from_secs(10)).await?;
     let mut members = room.local_copy();

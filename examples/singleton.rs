@@ -95,7 +95,12 @@ async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Fai
     loop {
         let newest = {
             let resource = record.resource.lock().unwrap();
-            resource.written.iter().skip(after).any(|(_, worker)| worker == me).then_some(resource.newest)
+            resource
+                .written
+                .iter()
+                .skip(after)
+                .any(|(_, worker)| worker == me)
+                .then_some(resource.newest)
         };
         if let Some(newest) = newest {
             return newest.ok_or_else(|| "nobody has written".into());

@@ -13,7 +13,10 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 fn use_built_in_resolver() {
     unsafe extern "C" {
-        fn __nss_configure_lookup(database: *const libc::c_char, sources: *const libc::c_char) -> libc::c_int;
+        fn __nss_configure_lookup(
+            database: *const libc::c_char,
+            sources: *const libc::c_char,
+        ) -> libc::c_int;
     }
     // SAFETY: both texts end with a zero, and there is no other thread yet.
     unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };

@@ -119,7 +119,12 @@ impl Agent {
             parts.spawn(ports.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
         if let Some(ConsulPort { listener, file, saved, .. }) = self.consul {
-            let registrar = Registrar::new(service_client, self.config.clone(), catalogs.services.clone(), saved);
+            let registrar = Registrar::new(
+                service_client,
+                self.config.clone(),
+                catalogs.services.clone(),
+                saved,
+            );
             let registrar = Arc::new(registrar);
             parts.spawn(registrar.clone().run(file));
             let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
@@ -136,7 +141,12 @@ impl Agent {
     fn start_copies(&self, parts: &mut JoinSet<()>) -> Catalogs {
         let mut start = |client, followed| {
             let catalog = Arc::new(Catalog::new());
-            parts.spawn(catalog::follow(client, followed, self.config.prefixes.clone(), catalog.clone()));
+            parts.spawn(catalog::follow(
+                client,
+                followed,
+                self.config.prefixes.clone(),
+                catalog.clone(),
+            ));
             catalog
         };
         if self.service_client().mode() == self.client.mode() {

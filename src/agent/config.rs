@@ -94,7 +94,8 @@ impl FromStr for DnsName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.strip_suffix('.').unwrap_or(text);
         let is_label = |label: &str| {
-            (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+            (1..=63).contains(&label.len())
+                && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
         };
         if text.len() > Self::LEN_MAX || !text.split('.').all(is_label) {
             return Err(InvalidDnsName);

@@ -41,5 +41,6 @@ pub use crate::agent::{Agent, BindError};
 pub use crate::catalog::{Host, InvalidHost};
 pub use crate::config::{Config, DnsName, InvalidDnsName};
 pub use crate::health::{
-    HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult, Redirects, Thresholds,
+    HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult, Redirects,
+    Thresholds,
 };

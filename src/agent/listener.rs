@@ -93,12 +93,16 @@ pub(crate) fn listen_with(socket: TcpSocket, address: SocketAddr) -> io::Result<
 }
 
 /// Serves each connection in a task of its own, so that a panic ends only that connection.
-pub(crate) async fn accept<F>(listener: TcpListener, limit: usize, serve: impl Fn(TcpStream, Arc<Admission>) -> F)
-where
+pub(crate) async fn accept<F>(
+    listener: TcpListener,
+    limit: usize,
+    serve: impl Fn(TcpStream, Arc<Admission>) -> F,
+) where
     F: Future<Output = ()> + Send + 'static,
 {
     let permits = Arc::new(Semaphore::new(limit));
-    let connections = Arc::new(Connections { tables: Mutex::default(), permits, limit, began: Instant::now() });
+    let connections =
+        Arc::new(Connections { tables: Mutex::default(), permits, limit, began: Instant::now() });
     let mut tasks = JoinSet::new();
     loop {
         let (stream, caller) = match listener.accept().await {
@@ -152,7 +156,12 @@ impl Connections {
 
         let closing = Arc::new(Notify::new());
         let accepted_ms = self.now_ms();
-        let id = self.tables().evictable.insert((source, Activity::Opening), 1, accepted_ms, closing.clone());
+        let id = self.tables().evictable.insert(
+            (source, Activity::Opening),
+            1,
+            accepted_ms,
+            closing.clone(),
+        );
         let row = Mutex::new((id, Activity::Opening));
         Admission { connections: self.clone(), source, accepted_ms, row, closing, _permit: permit }
     }
@@ -161,7 +170,9 @@ impl Connections {
     fn evict(&self) -> Option<Duration> {
         let mut tables = self.tables();
         match tables.evictable.turnover(self.now_ms()) {
-            Some(Turnover::Evict(id)) => tables.evictable.remove(id).expect("the table has its victim").notify_one(),
+            Some(Turnover::Evict(id)) => {
+                tables.evictable.remove(id).expect("the table has its victim").notify_one()
+            }
             Some(Turnover::WaitMs(left)) => return Some(Duration::from_millis(left)),
             None => return Some(EVICTION_PAUSE),
         }
@@ -169,7 +180,8 @@ impl Connections {
 
         tracing::warn!(
             limit = self.limit,
-            "too many connections: old ones are closed; find the program that holds them, or raise --memory"
+            "too many connections: old ones are closed; find the program that holds them, or raise \
+             --memory"
         );
         None
     }
@@ -189,7 +201,12 @@ impl Admission {
         let mut tables = self.connections.tables();
         let mut row = self.row();
         tables.evictable.remove(row.0);
-        let id = tables.evictable.insert((self.source, activity), 1, self.accepted_ms, self.closing.clone());
+        let id = tables.evictable.insert(
+            (self.source, activity),
+            1,
+            self.accepted_ms,
+            self.closing.clone(),
+        );
         *row = (id, activity);
     }
 

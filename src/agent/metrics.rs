@@ -24,18 +24,39 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub fn new() -> Self {
-        let mut metrics = Self { registry: Registry::with_prefix("quorate_agent"), ..Self::default() };
+        let mut metrics =
+            Self { registry: Registry::with_prefix("quorate_agent"), ..Self::default() };
         let registry = &mut metrics.registry;
-        registry.register("dns_answers", "DNS answers, by response code", metrics.dns_answers.clone());
-        registry.register("consul_answers", "Answers at the Consul port, by status", metrics.consul_answers.clone());
+        registry.register(
+            "dns_answers",
+            "DNS answers, by response code",
+            metrics.dns_answers.clone(),
+        );
+        registry.register(
+            "consul_answers",
+            "Answers at the Consul port, by status",
+            metrics.consul_answers.clone(),
+        );
         let gauges = [
             ("blocking_queries", "Blocking queries that wait", &metrics.blocking_queries),
             ("copy_complete", "1 once the copy has had a whole state", &metrics.is_complete),
-            ("copy_current", "1 while the copy follows a server that is sure or has a majority", &metrics.is_current),
+            (
+                "copy_current",
+                "1 while the copy follows a server that is sure or has a majority",
+                &metrics.is_current,
+            ),
             ("services", "Groups in the copy that have an instance", &metrics.services),
             ("instances", "Members in the copy that are a HOST:PORT", &metrics.instances),
-            ("registrations", "Services and machine checks that are registered here", &metrics.registrations),
-            ("provisional_registrations", "Registrations that wait for a server", &metrics.provisional_registrations),
+            (
+                "registrations",
+                "Services and machine checks that are registered here",
+                &metrics.registrations,
+            ),
+            (
+                "provisional_registrations",
+                "Registrations that wait for a server",
+                &metrics.provisional_registrations,
+            ),
             (
                 "unlisted_instances",
                 "Healthy local services missing or outdated in the copy",

@@ -14,7 +14,9 @@ pub const GRACE_MS: u64 = 100;
 /// Returns the holder for a source address. One IPv6 machine can use a whole /64 network.
 pub fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(address) if !address.is_loopback() => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        IpAddr::V6(address) if !address.is_loopback() => {
+            Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into()
+        }
         address => address,
     }
 }
@@ -73,7 +75,13 @@ impl Holding {
 
 impl<H, V> Default for ConnectionTable<H, V> {
     fn default() -> Self {
-        Self { rows: BTreeMap::new(), holdings: BTreeMap::new(), ranking: BTreeSet::new(), weight: 0, next_id: 0 }
+        Self {
+            rows: BTreeMap::new(),
+            holdings: BTreeMap::new(),
+            ranking: BTreeSet::new(),
+            weight: 0,
+            next_id: 0,
+        }
     }
 }
 
@@ -142,7 +150,8 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
     /// attacker. The oldest connection of the largest holder gives way once it has had its
     /// [`GRACE_MS`]. At least half of the table can turn over in that time.
     pub fn turnover(&self, now_ms: u64) -> Option<Turnover> {
-        let grace_left = |id: &ConnectionId| (self.rows[id].since_ms + GRACE_MS).saturating_sub(now_ms);
+        let grace_left =
+            |id: &ConnectionId| (self.rows[id].since_ms + GRACE_MS).saturating_sub(now_ms);
         let largest = self.largest()?;
         let mut oldest = largest.by_age.first()?;
         // Beside an attacker with many addresses, an honest client may be the largest holder.

@@ -40,36 +40,46 @@ pub mod memory;
 mod model;
 mod wire;
 
-pub use crate::model::call::{Consistency, FailureReason, Provenance, Reply, WatchFrom, WatchRequest};
+pub use crate::model::call::{
+    Consistency, FailureReason, Provenance, Reply, WatchFrom, WatchRequest,
+};
 pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition};
 pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
-pub use crate::model::event::{Change, ChangeSet, EndReason, Filter, Subject, WatchEvent, WatchMessage};
+pub use crate::model::event::{
+    Change, ChangeSet, EndReason, Filter, Subject, WatchEvent, WatchMessage,
+};
 pub use crate::model::ident::{
-    ApToken, CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member, Meta, Mode,
-    Name, NodeId, Owner, Position, RecordId, Revision, Token, portable_json,
+    ApToken, CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX,
+    Member, Meta, Mode, Name, NodeId, Owner, Position, RecordId, Revision, Token, portable_json,
 };
 pub use crate::model::lease::{
-    KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN, TokenDigest,
+    KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN,
+    TokenDigest,
 };
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
 pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
 pub use crate::model::query::{
-    Answer, GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query, cut_page,
+    Answer, GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page,
+    Query, cut_page,
 };
-pub use crate::wire::batch::{BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody};
+pub use crate::wire::batch::{
+    BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody,
+};
 pub use crate::wire::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, HiddenBody, MembersBody, NamesBody, ProblemBody,
 };
 pub use crate::wire::changed::{ChangedBody, NameSelection};
 pub use crate::wire::cluster::{
-    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody, LeaderBody, MemberBody, ReadyBody,
-    RemovedBody, SnapshotBody, TransferBody, UpgradeBody,
+    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody, LeaderBody,
+    MemberBody, ReadyBody, RemovedBody, SnapshotBody, TransferBody, UpgradeBody,
 };
 pub use crate::wire::cluster_status::{
-    ApStatus, ClusterStatus, CpStatus, DiskStatus, MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus,
-    Role, quorum_of, without_reserve,
+    ApStatus, ClusterStatus, CpStatus, DiskStatus, MemoryShare, MemoryStatus, NodeStatus,
+    PeerState, RejectedStatus, Role, quorum_of, without_reserve,
 };
-pub use crate::wire::command::{ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody};
+pub use crate::wire::command::{
+    ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody,
+};
 pub use crate::wire::deletion::{DeletePrefixBody, DeletedPageBody, PrefixTarget};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
@@ -77,13 +87,14 @@ pub use crate::wire::event::{ChangeBody, ChangesBody, PositionBody, StateBody};
 pub use crate::wire::faults::{DiskFault, Faults, LinkFault, PeerFaults};
 pub use crate::wire::json::NumberText;
 pub use crate::wire::lease::{
-    CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeepAliveResultBody, KeptAliveBody, KeptAliveEachBody,
-    LeaseBody, LeaseInfoBody, LeaseStatusBody, LeasesBody,
+    CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeepAliveResultBody, KeptAliveBody,
+    KeptAliveEachBody, LeaseBody, LeaseInfoBody, LeaseStatusBody, LeasesBody,
 };
 pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody};
 pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::status::{
-    CODE_TABLE, Certainty, Code, CodeKind, CodeRow, REDIRECT_STATUS, format_code_table, outcome_status, refusal_code,
+    CODE_TABLE, Certainty, Code, CodeKind, CodeRow, REDIRECT_STATUS, format_code_table,
+    outcome_status, refusal_code,
 };
 pub use crate::wire::usage::{
     ConnectionUsage, CredentialUsage, PrefixUsage, RegistryUsage, RevokedLeasesBody, UsageBody,
@@ -107,7 +118,9 @@ pub mod event {
 
 /// The headers of answers.
 pub mod header {
-    pub use crate::wire::header::{ACKS, CLUSTER_ID, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share};
+    pub use crate::wire::header::{
+        ACKS, CLUSTER_ID, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share,
+    };
 }
 
 /// Host names, and members that are addresses.
@@ -119,8 +132,8 @@ pub mod host {
 pub mod lease {
     pub use crate::model::lease::{cursor, first_after, is_after};
     pub use crate::wire::lease::{
-        create, created, keep_alive, keep_alive_each, kept_alive, kept_alive_each, list, read_kept_alive,
-        read_kept_alive_each, read_status, status,
+        create, created, keep_alive, keep_alive_each, kept_alive, kept_alive_each, list,
+        read_kept_alive, read_kept_alive_each, read_status, status,
     };
 }
 

@@ -33,7 +33,12 @@ pub struct LeaseLedger {
 
 impl LeaseLedger {
     /// Replaces a part of a credential's usage, which must have been added before.
-    pub fn replace(&mut self, credential: &Option<CredentialName>, old: LeaseUsage, new: LeaseUsage) {
+    pub fn replace(
+        &mut self,
+        credential: &Option<CredentialName>,
+        old: LeaseUsage,
+        new: LeaseUsage,
+    ) {
         let usage = self.by_credential.entry(credential.clone()).or_default();
         usage.leases = usage.leases + new.leases - old.leases;
         usage.bytes = usage.bytes + new.bytes - old.bytes;
@@ -71,7 +76,9 @@ impl TableUsage {
     pub fn of(&self, account: &TableAccount) -> usize {
         match account {
             TableAccount::Unleased => self.unleased(),
-            TableAccount::Leases(credential) => self.leases.by_credential.get(credential).map_or(0, |it| it.bytes),
+            TableAccount::Leases(credential) => {
+                self.leases.by_credential.get(credential).map_or(0, |it| it.bytes)
+            }
         }
     }
 }
@@ -122,7 +129,9 @@ impl HistoryAge {
         if self.marks.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + MARK_PERIOD_MS) {
             self.marks.push_back((now_ms, next));
         }
-        while let Some((_, next)) = self.marks.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + AGE_MS_MAX) {
+        while let Some((_, next)) =
+            self.marks.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + AGE_MS_MAX)
+        {
             self.first_young = next;
         }
         self.first_young

@@ -28,8 +28,8 @@ pub mod models {
     pub use crate::specs::kv::{KvOp, KvRet, KvSpec, Text};
     pub use crate::specs::names::{NameCall, NameOp, NameRet, NameSpec, check_names};
     pub use crate::specs::registers::{
-        KeyedRegisterCall, MultiRegisterSpec, MutexOp, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, Txn, TxnPart,
-        Value, check_registers,
+        KeyedRegisterCall, MultiRegisterSpec, MutexOp, MutexSpec, RegisterOp, RegisterRet,
+        RegisterSpec, Txn, TxnPart, Value, check_registers,
     };
     pub use crate::specs::token::TokenValue;
 }

@@ -44,7 +44,10 @@ impl<M: Model> Spec for M {
         let mut after = state.clone();
         let correct = after.apply(op);
         // The search ignores the effect of a read, so this mistake would cause wrong verdicts.
-        assert!(!M::is_read(op) || after == *state, "{op:?} changed the state, but is_read is true");
+        assert!(
+            !M::is_read(op) || after == *state,
+            "{op:?} changed the state, but is_read is true"
+        );
         if ret.is_none_or(|ret| *ret == correct) {
             next.push(after);
         }

@@ -26,7 +26,13 @@ pub trait Spec: Clone + Sync {
     ///
     /// If `ret` is none, every possible result counts. The engines themselves try to leave out
     /// calls that never returned.
-    fn step(&self, state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>, next: &mut Vec<Self::State>);
+    fn step(
+        &self,
+        state: &Self::State,
+        op: &Self::Op,
+        ret: Option<&Self::Ret>,
+        next: &mut Vec<Self::State>,
+    );
 
     /// Returns whether the operation with this result never changes the state. The engines take
     /// such calls as soon as they fit; `false` is always correct.

@@ -44,11 +44,23 @@ pub(super) struct AgentArgs {
     #[command(flatten)]
     servers: Servers,
     /// An address for DNS over UDP and TCP (repeat for more), or off
-    #[arg(long, env = "QUORATE_DNS", value_name = "ADDR", default_value = "127.0.0.1:8600", value_parser = port)]
+    #[arg(
+        long,
+        env = "QUORATE_DNS",
+        value_name = "ADDR",
+        default_value = "127.0.0.1:8600",
+        value_parser = port
+    )]
     #[arg(value_delimiter = ',')]
     dns: Vec<Port>,
     /// The address for Consul's API, /livez, /readyz and /metrics, or off
-    #[arg(long, env = "QUORATE_CONSUL", value_name = "ADDR", default_value = "127.0.0.1:8500", value_parser = port)]
+    #[arg(
+        long,
+        env = "QUORATE_CONSUL",
+        value_name = "ADDR",
+        default_value = "127.0.0.1:8500",
+        value_parser = port
+    )]
     consul: Port,
     /// The domain in DNS, as in web.service.quorate; with consul, existing configurations work
     #[arg(long, env = "QUORATE_DOMAIN", default_value = "quorate")]
@@ -62,14 +74,25 @@ pub(super) struct AgentArgs {
     prefix: Vec<String>,
     /// A host name by which programs call the Consul port (repeat for more). .example.com stands
     /// for all names below it, and * for any name
-    #[arg(long, env = "QUORATE_ALLOW_HOST", value_name = "NAME", value_delimiter = ',', value_parser = host_pattern)]
+    #[arg(
+        long,
+        env = "QUORATE_ALLOW_HOST",
+        value_name = "NAME",
+        value_delimiter = ',',
+        value_parser = host_pattern
+    )]
     allow_host: Vec<String>,
     /// The memory that the agent may use, such as 128MiB. The limits of connections, blocking
     /// queries and responses follow from it [default: the limit of the cgroup, or 1GiB without one]
     #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = memory_size)]
     memory: Option<usize>,
     /// Give up a call to the servers after this many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 2_000, value_parser = number::<u64>(100..=5_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 2_000,
+        value_parser = number::<u64>(100..=5_000)
+    )]
     timeout_ms: u64,
     /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
@@ -85,15 +108,17 @@ struct Port(Option<SocketAddr>);
 fn port(text: &str) -> Result<Port, &'static str> {
     match text {
         "off" => Ok(Port(None)),
-        _ => Ok(Port(Some(text.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:8500, or off")?))),
+        _ => Ok(Port(Some(
+            text.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:8500, or off")?,
+        ))),
     }
 }
 
 fn memory_size(text: &str) -> Result<usize, String> {
     let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
-    bytes
-        .filter(|bytes| *bytes >= Config::MEMORY_MIN)
-        .ok_or_else(|| format!("expected a size from {}MiB up, such as 128MiB or 1GiB", Config::MEMORY_MIN >> 20))
+    bytes.filter(|bytes| *bytes >= Config::MEMORY_MIN).ok_or_else(|| {
+        format!("expected a size from {}MiB up, such as 128MiB or 1GiB", Config::MEMORY_MIN >> 20)
+    })
 }
 
 /// Runs an agent until SIGINT or SIGTERM.
@@ -103,7 +128,9 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         return Ok(super::usage("--dns has both an address and off: pass only one of them"));
     }
     if dns.is_empty() && args.consul.0.is_none() {
-        return Ok(super::usage("with --dns off and --consul off there is nothing to serve: leave one of them on"));
+        return Ok(super::usage(
+            "with --dns off and --consul off there is nothing to serve: leave one of them on",
+        ));
     }
     raise_descriptor_limit();
     args.servers.disable_discovery();
@@ -150,14 +177,20 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
 
 async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyhow::Result<Exit> {
     let agent = Agent::bind(client, config).await.map_err(|error| match error {
-        BindError::Dns(..) => anyhow!("{error}; choose another address with --dns, or pass --dns off"),
-        BindError::Consul(..) => anyhow!("{error}; choose another address with --consul, or pass --consul off"),
+        BindError::Dns(..) => {
+            anyhow!("{error}; choose another address with --dns, or pass --dns off")
+        }
+        BindError::Consul(..) => {
+            anyhow!("{error}; choose another address with --consul, or pass --consul off")
+        }
         BindError::Registrations(_) => anyhow!("{error}; --registrations chooses another file"),
     })?;
     let dns = agent.dns_addresses();
     let consul = agent.consul_address();
     if dns.iter().chain(&consul).any(|address| !address.ip().is_loopback()) {
-        tracing::warn!("the agent listens beyond loopback, without TLS: all who reach it can read its copy");
+        tracing::warn!(
+            "the agent listens beyond loopback, without TLS: all who reach it can read its copy"
+        );
     }
     STDOUT.line(&json!({ "dns": dns.first(), "consul": consul }).to_string());
     let reporting = async {

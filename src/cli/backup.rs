@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use quorate_api::{Holder, LeaseStatus, Mode};
 use quorate_client::{Cause, Client, Download, Error};
 use quorate_server::{
-    BackupCheck, BackupDefect, BackupError, BackupHead, RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup,
-    node_name, number, peer_address, restore, verify_backup,
+    BackupCheck, BackupDefect, BackupError, BackupHead, RESTORED_REVISION_MAX, Restored, Source,
+    VerifiedBackup, node_name, number, peer_address, restore, verify_backup,
 };
 
 use super::Exit;
@@ -30,7 +30,12 @@ pub(super) struct BackupArgs {
     #[command(flatten)]
     servers: Servers,
     /// Give up if the backup has not begun after this many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 30_000, value_parser = number::<u64>(1..=30_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 30_000,
+        value_parser = number::<u64>(1..=30_000)
+    )]
     timeout_ms: u64,
 }
 
@@ -51,7 +56,13 @@ pub(super) struct RestoreArgs {
     #[arg(long, env = "QUORATE_NAME", value_parser = node_name)]
     name: Option<String>,
     /// The address at which other nodes will reach it
-    #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT", default_value = "127.0.0.1:7501", value_parser = peer_address)]
+    #[arg(
+        long,
+        env = "QUORATE_ADVERTISE_PEER",
+        value_name = "HOST:PORT",
+        default_value = "127.0.0.1:7501",
+        value_parser = peer_address
+    )]
     peer: String,
     /// Give out only revisions and tokens above this one, which has to be greater than all that
     /// were ever given out [default: the clock in microseconds]
@@ -75,9 +86,9 @@ pub(super) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
     }
     super::keep_files_private();
     let client = match &args.file {
-        None if io::stdout().is_terminal() => {
-            Err(UsageError("a backup is binary: name a FILE for it, or redirect standard output".to_owned()))
-        }
+        None if io::stdout().is_terminal() => Err(UsageError(
+            "a backup is binary: name a FILE for it, or redirect standard output".to_owned(),
+        )),
         _ => args.servers.client(Mode::Cp, Duration::from_millis(args.timeout_ms)),
     };
     // The long timeout is for a large table. If no server answers at once, the user should know.
@@ -93,15 +104,29 @@ fn verify(file: &Path) -> anyhow::Result<Exit> {
     let VerifiedBackup { head, names, members, leases } = match verify_backup(file) {
         Ok(verified) => verified,
         Err(error @ BackupError::Unreadable { .. }) => return Err(error.into()),
-        Err(error @ (BackupError::NoBackup { .. } | BackupError::OtherLayout { .. } | BackupError::Damaged { .. })) => {
+        Err(
+            error @ (BackupError::NoBackup { .. }
+            | BackupError::OtherLayout { .. }
+            | BackupError::Damaged { .. }),
+        ) => {
             eprintln!("quorate: {error}");
             return Ok(Exit::No);
         }
     };
-    let taken_at = i64::try_from(head.taken_at.0 / 1_000).ok().and_then(|second| Timestamp::from_second(second).ok());
+    let taken_at = i64::try_from(head.taken_at.0 / 1_000)
+        .ok()
+        .and_then(|second| Timestamp::from_second(second).ok());
     let taken_at = taken_at.map_or_else(|| "an unknown time".to_owned(), |time| time.to_string());
-    println!("{} is a valid backup of cluster {} at revision {}", file.display(), head.cluster, head.revision);
-    println!("taken at {taken_at} by quorate {}; names: {names}, members: {members}, leases: {leases}", head.release);
+    println!(
+        "{} is a valid backup of cluster {} at revision {}",
+        file.display(),
+        head.cluster,
+        head.revision
+    );
+    println!(
+        "taken at {taken_at} by quorate {}; names: {names}, members: {members}, leases: {leases}",
+        head.release
+    );
     Ok(Exit::Yes)
 }
 
@@ -114,7 +139,12 @@ async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
     match file {
         Some(file) => {
             let (len, head) = save(download, file).await.context("no backup")?;
-            println!("{len} bytes in {}: cluster {} at revision {}", file.display(), head.cluster, head.revision);
+            println!(
+                "{len} bytes in {}: cluster {} at revision {}",
+                file.display(),
+                head.cluster,
+                head.revision
+            );
         }
         None => {
             copy(download, &mut io::stdout(), "standard output").await.context("no backup")?;
@@ -158,7 +188,11 @@ impl Drop for PartialFile {
 }
 
 /// Copies a backup and checks that it is complete. Returns its length and its head.
-async fn copy(mut download: Download, to: &mut dyn Write, name: &str) -> Result<(u64, BackupHead), SaveError> {
+async fn copy(
+    mut download: Download,
+    to: &mut dyn Write,
+    name: &str,
+) -> Result<(u64, BackupHead), SaveError> {
     let write_error = |source| SaveError::Write { to: name.to_owned(), source };
     let mut check = BackupCheck::default();
     let mut len = 0;
@@ -182,26 +216,27 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     let Restored { cluster, from: (old, old_revision), revision, longest_leases, leases } =
         super::runtime()?.block_on(restore(source, &data, name, &peer, revision_above))?;
     println!(
-        "{} has the data of cluster {old} at revision {old_revision}; it is node 1 of the new cluster {cluster}, \
-         whose revisions continue from {revision}",
+        "{} has the data of cluster {old} at revision {old_revision}; it is node 1 of the new \
+         cluster {cluster}, whose revisions continue from {revision}",
         data.display(),
     );
     if from.is_some() {
         eprintln!(
-            "warning: writes that this survivor had not received are lost. If there are other survivors, restore from \
-             each, and keep the one whose data was at the highest revision."
+            "warning: writes that this survivor had not received are lost. If there are other \
+             survivors, restore from each, and keep the one whose data was at the highest revision."
         );
     }
-    let longest =
-        longest_leases.first().map(|lease| format!(" ({} s in this table)", lease.info.ttl_ms.div_ceil(1_000)));
+    let longest = longest_leases
+        .first()
+        .map(|lease| format!(" ({} s in this table)", lease.info.ttl_ms.div_ceil(1_000)));
     println!(
-        "first stop all nodes of the old cluster, and wait for the longest ttl of its leases{}: until then its holders \
-         may still work",
+        "first stop all nodes of the old cluster, and wait for the longest ttl of its leases{}: \
+         until then its holders may still work",
         longest.unwrap_or_default()
     );
     println!(
-        "if you start sooner, the new cluster may grant a name while its old holder still works; you need not wait for \
-         a holder that you have stopped"
+        "if you start sooner, the new cluster may grant a name while its old holder still works; \
+         you need not wait for a holder that you have stopped"
     );
     if !longest_leases.is_empty() {
         println!(
@@ -214,12 +249,16 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     }
     // A node cannot listen at a host name.
     let port = peer.rsplit(':').next().unwrap_or_default();
-    let listen = peer.parse::<SocketAddr>().map_or_else(|_| format!("0.0.0.0:{port}"), |at| at.to_string());
+    let listen =
+        peer.parse::<SocketAddr>().map_or_else(|_| format!("0.0.0.0:{port}"), |at| at.to_string());
     println!(
-        "then start it with your flags for TLS and tokens, and: quorate serve --peer {listen} --data {} --cluster-id {cluster}",
+        "then start it with your flags for TLS and tokens, and: quorate serve --peer {listen} \
+         --data {} --cluster-id {cluster}",
         data.display()
     );
-    println!("add others, with empty directories: quorate serve --seeds {peer} --cluster-id {cluster} …");
+    println!(
+        "add others, with empty directories: quorate serve --seeds {peer} --cluster-id {cluster} …"
+    );
     Ok(Exit::Yes)
 }
 

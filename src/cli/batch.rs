@@ -16,7 +16,8 @@ use super::registry::AcksArg;
 
 #[derive(Args, Debug)]
 #[command(after_help = "The commands are JSON, as in the HTTP API, for example \
-    {\"commands\":[{\"register\":{\"name\":\"billing\",\"owner\":\"worker-1\"}},{\"leave\":{\"group\":\"cameras\",\"member\":\"cam-17\"}}]}. \
+    {\"commands\":[{\"register\":{\"name\":\"billing\",\"owner\":\"worker-1\"}},\
+    {\"leave\":{\"group\":\"cameras\",\"member\":\"cam-17\"}}]}. \
     Exit code 1: at least one command was refused.")]
 pub(super) struct BatchArgs {
     /// The file with the commands; - is standard input
@@ -46,7 +47,10 @@ fn print_outcomes(actions: &[Action], reply: &Reply<Vec<Outcome>>, format: Forma
         return if refused { Exit::No } else { Exit::Yes };
     }
     let mode = reply.revision.mode();
-    let exits = actions.iter().zip(&reply.value).map(|(action, outcome)| print_outcome_text(action, outcome, mode));
+    let exits = actions
+        .iter()
+        .zip(&reply.value)
+        .map(|(action, outcome)| print_outcome_text(action, outcome, mode));
     let exit = exits.max().unwrap_or(Exit::Yes);
     print_provenance(&reply.provenance);
     exit
@@ -57,19 +61,22 @@ fn parse(args: &BatchArgs) -> Result<(Client, Vec<Action>), UsageError> {
     if args.file.as_os_str() == "-" {
         std::io::stdin().lock().read_to_end(&mut text)?;
     } else {
-        text = std::fs::read(&args.file).map_err(|why| UsageError(format!("{}: {why}", args.file.display())))?;
+        text = std::fs::read(&args.file)
+            .map_err(|why| UsageError(format!("{}: {why}", args.file.display())))?;
     }
     // The list may also come without the object around it.
     let commands = match text.trim_ascii_start().first() {
         Some(b'[') => serde_json::from_slice::<Vec<&RawValue>>(&text),
         _ => serde_json::from_slice::<BatchBody>(&text).map(|body| body.commands),
     };
-    let commands = commands.map_err(|why| UsageError(format!("expected {{\"commands\":[…]}}: {why}")))?;
+    let commands =
+        commands.map_err(|why| UsageError(format!("expected {{\"commands\":[…]}}: {why}")))?;
     if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
         return Err(UsageError(format!("a batch holds 1 to {BATCH_LEN_MAX} commands")));
     }
     let read = |(at, raw)| {
-        read_command(args.connect.mode, raw).map_err(|why| UsageError(format!("command {}: {why}", at + 1)))
+        read_command(args.connect.mode, raw)
+            .map_err(|why| UsageError(format!("command {}: {why}", at + 1)))
     };
     let actions = commands.iter().copied().enumerate().map(read).collect::<Result<_, _>>()?;
     let client = args.connect.client()?;

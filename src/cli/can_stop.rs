@@ -26,7 +26,9 @@ struct StopVerdict {
 }
 
 pub(super) fn run(connect: &Connect, node: Option<&str>) -> anyhow::Result<Exit> {
-    connect::run(connect.client().map(|client| async move { Ok(check(connect, &client, node).await) }))
+    connect::run(
+        connect.client().map(|client| async move { Ok(check(connect, &client, node).await) }),
+    )
 }
 
 async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
@@ -44,7 +46,10 @@ async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
 
     // The first server may be partitioned, and know only former members.
     let latest = ready.values().max_by_key(|status| status.applied).unwrap_or(&first).clone();
-    let target = latest.nodes.iter().find(|member| node == Some(&member.name) || node == Some(&member.id.to_string()));
+    let target = latest
+        .nodes
+        .iter()
+        .find(|member| node == Some(&member.name) || node == Some(&member.id.to_string()));
     match (node, target) {
         (Some(node), None) => {
             let names = latest.nodes.iter().map(|member| member.name.as_str()).collect::<Vec<_>>();
@@ -56,14 +61,17 @@ async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
     }
 
     let others = latest.voters().filter(|voter| Some(*voter) != target).collect::<Vec<_>>();
-    let problems = others.iter().filter_map(|voter| find_problem(voter, &ready, &reports)).collect::<Vec<_>>();
+    let problems =
+        others.iter().filter_map(|voter| find_problem(voter, &ready, &reports)).collect::<Vec<_>>();
     // Without a name, the worst case is that a healthy voter stops.
     let remaining = (others.len() - problems.len()).saturating_sub(usize::from(target.is_none()));
     let quorum = quorum_of(latest.voters().count());
     let verdict = StopVerdict { can_stop: remaining >= quorum, remaining, quorum, problems };
     match connect.format() {
         Format::Json => print_json(&write::bytes(128, &verdict)),
-        Format::Text => print_verdict(&verdict, target.map_or("one more server", |target| &target.name)),
+        Format::Text => {
+            print_verdict(&verdict, target.map_or("one more server", |target| &target.name))
+        }
     }
     if verdict.can_stop { Exit::Yes } else { Exit::No }
 }
@@ -77,12 +85,18 @@ fn find_problem(
     let NodeStatus { id, name, http, .. } = voter;
     if !ready.contains_key(id) {
         let report = reports.iter().find(|report| Some(&report.endpoint) == http.as_ref());
-        let cause = report.and_then(|report| Some(format!(" ({}: {})", report.server, report.status.as_ref().err()?)));
+        let cause = report.and_then(|report| {
+            Some(format!(" ({}: {})", report.server, report.status.as_ref().err()?))
+        });
         // A ready server has a quorum, without which no member can be removed.
-        let is_removable = !ready.is_empty() && matches!(voter.state, PeerState::Down | PeerState::Unknown);
+        let is_removable =
+            !ready.is_empty() && matches!(voter.state, PeerState::Down | PeerState::Unknown);
         let advice = match is_removable {
-            true => format!("bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"),
-            false => "see its log or, if it has another URL from here, add that URL to --endpoints".to_owned(),
+            true => format!(
+                "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
+            ),
+            false => "see its log or, if it has another URL from here, add that URL to --endpoints"
+                .to_owned(),
         };
         return Some(format!("{name} is not ready{}: {advice}", cause.unwrap_or_default()));
     }
@@ -90,15 +104,22 @@ fn find_problem(
         let seen = observer.nodes.iter().find(|node| node.id == *id)?;
         // Only a peer that responds directly reports whether it is sure. Two followers may reach
         // each other only through the server that is about to stop.
-        let why = seen.refused.as_deref().unwrap_or("check its disk, and the network between the two");
+        let why =
+            seen.refused.as_deref().unwrap_or("check its disk, and the network between the two");
         (!seen.is_healthy() || seen.sure.is_none())
             .then(|| format!("node {} cannot rely on {name}: {why}", observer.node))
     })
 }
 
-fn print_verdict(StopVerdict { can_stop, remaining, quorum, problems }: &StopVerdict, target: &str) {
+fn print_verdict(
+    StopVerdict { can_stop, remaining, quorum, problems }: &StopVerdict,
+    target: &str,
+) {
     let word = if *can_stop { "yes" } else { "no" };
-    print(&format!("{word}: without {target}, {remaining} of the voters would be ready, and the quorum is {quorum}"));
+    print(&format!(
+        "{word}: without {target}, {remaining} of the voters would be ready, and the quorum is \
+         {quorum}"
+    ));
     for problem in problems {
         print(problem);
     }

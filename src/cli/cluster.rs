@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, PeerState, Problem, RemovedBody,
-    SnapshotBody, UpgradeBody, without_reserve, write,
+    Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, PeerState, Problem,
+    RemovedBody, SnapshotBody, UpgradeBody, without_reserve, write,
 };
 use quorate_client::{Call, Cause, Causes, Client, Error};
 use quorate_server::node_name;
@@ -98,7 +98,8 @@ async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
     }
     let members = client.call(Call::cluster()).await?.nodes;
     members.iter().find(|member| member.name == node).map(|member| member.id).ok_or_else(|| {
-        let names = members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
+        let names =
+            members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
         let detail = format!("there is no node {node}; the members are {names}");
         Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail }))
     })
@@ -107,22 +108,26 @@ async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
 pub(super) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ClusterCommand::Status(args.status)) {
         ClusterCommand::Status(StatusArgs { connect }) => survey::run(&connect, print_cluster),
-        ClusterCommand::Promote { node, connect } => {
-            change(&connect, async |client| client.call(Call::promote_node(id_of(&client, &node).await?)).await)
-        }
+        ClusterCommand::Promote { node, connect } => change(&connect, async |client| {
+            client.call(Call::promote_node(id_of(&client, &node).await?)).await
+        }),
         ClusterCommand::Remove { node, yes, .. } if !yes && !is_confirmed(&node)? => {
             eprintln!("quorate: nothing was changed");
             Ok(Exit::No)
         }
-        ClusterCommand::Remove { node, connect, .. } => {
-            change(&connect, async |client| client.call(Call::remove_node(id_of(&client, &node).await?)).await)
+        ClusterCommand::Remove { node, connect, .. } => change(&connect, async |client| {
+            client.call(Call::remove_node(id_of(&client, &node).await?)).await
+        }),
+        ClusterCommand::CanStop { node, connect } => {
+            super::can_stop::run(&connect, node.as_deref())
         }
-        ClusterCommand::CanStop { node, connect } => super::can_stop::run(&connect, node.as_deref()),
         ClusterCommand::Transfer { node, connect } => change(&connect, async |client| {
             let to = if let Some(node) = &node { Some(id_of(&client, node).await?) } else { None };
             client.call(Call::transfer_leader(to)).await
         }),
-        ClusterCommand::Upgrade { connect } => change(&connect, async |client| client.call(Call::upgrade()).await),
+        ClusterCommand::Upgrade { connect } => {
+            change(&connect, async |client| client.call(Call::upgrade()).await)
+        }
         ClusterCommand::Snapshot { connect } => {
             change(&connect, async |client| client.call(Call::take_snapshot()).await)
         }
@@ -145,12 +150,18 @@ fn change<T: ChangeResult>(
     call: impl AsyncFnOnce(Client) -> Result<T, Error>,
 ) -> anyhow::Result<Exit> {
     let format = connect.format();
-    connect::run(connect.client().map(|client| async move { Ok(print_change(&call(client).await, format)) }))
+    connect::run(
+        connect.client().map(|client| async move { Ok(print_change(&call(client).await, format)) }),
+    )
 }
 
 /// Prints the cluster. Without a leader, the exit code is that of a call that finds no leader.
 fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
-    let exit = if status.leader.is_some() && status.suspended.is_none() { Exit::Yes } else { Exit::NotDone };
+    let exit = if status.leader.is_some() && status.suspended.is_none() {
+        Exit::Yes
+    } else {
+        Exit::NotDone
+    };
     if format == Format::Json {
         print_json(&write::bytes(512, status));
         return exit;
@@ -162,25 +173,38 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     };
     let cluster = &status.cluster;
     let version = status.cluster_version;
-    print(&format!("cluster {cluster}, version {version}, seen from node {} ({})", status.node, status.release));
+    print(&format!(
+        "cluster {cluster}, version {version}, seen from node {} ({})",
+        status.node, status.release
+    ));
     if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
-        print("all nodes speak a newer version: once you need no way back, run quorate cluster upgrade");
+        print(
+            "all nodes speak a newer version: once you need no way back, run quorate cluster \
+             upgrade",
+        );
     }
     if let Some(why) = &status.suspended {
         print(&format!("this server does not serve: {why}"));
     }
     let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
     if status.disk.full && *term == 0 {
-        print("cp: not started on this node, because its disk is full; ask another server about cp");
+        print(
+            "cp: not started on this node, because its disk is full; ask another server about cp",
+        );
     } else {
         print(&format!("cp: {leader}, term {term}, applied {applied} of {committed} committed"));
         if let Some(tolerance) = status.failure_tolerance {
             let voters = status.voters().count();
             let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
-            print(&format!("cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail"));
+            print(&format!(
+                "cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail"
+            ));
         }
         let log = size(cp.log_bytes);
-        print(&format!("cp: {} names, {} members, {} leases, log {log}", cp.names, cp.members, cp.leases));
+        print(&format!(
+            "cp: {} names, {} members, {} leases, log {log}",
+            cp.names, cp.members, cp.leases
+        ));
     }
     print(&format!(
         "ap: {} names, {} members, {} leases, {} conflict records, digest {}",
@@ -192,7 +216,10 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     for (mode, table) in [("cp", status.memory.cp_table), ("ap", status.memory.ap_table)] {
         if table.has_only_reserve() {
             let used = size(table.used_bytes);
-            print(&format!("{mode}: full at {used}, except for its reserve: see who uses it with `quorate usage`"));
+            print(&format!(
+                "{mode}: full at {used}, except for its reserve: see who uses it with `quorate \
+                 usage`"
+            ));
         }
     }
     print(&format!("disk: {}", disk(&status.disk)));
@@ -213,7 +240,9 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             node.name.clone(),
             node.role.as_str().to_owned(),
             match node.disk_stalled_ms {
-                Some(ms) => format!("{}, disk stalled for {:.1} s", node.state.as_str(), ms as f64 / 1e3),
+                Some(ms) => {
+                    format!("{}, disk stalled for {:.1} s", node.state.as_str(), ms as f64 / 1e3)
+                }
                 None => node.state.as_str().to_owned(),
             },
             node.sure.map_or("-", |is_sure| if is_sure { "sure" } else { "unsure" }).to_owned(),
@@ -224,13 +253,17 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             node.refused.clone().unwrap_or_default(),
         ]
     });
-    print(&table(&["node", "name", "role", "state", "ap", "behind", "release", "peer", "http", "refused"], rows));
+    print(&table(
+        &["node", "name", "role", "state", "ap", "behind", "release", "peer", "http", "refused"],
+        rows,
+    ));
     exit
 }
 
 /// Returns a line that names the unsure nodes and says why, if there are any.
 fn explain_unsure(status: &ClusterStatus) -> Option<String> {
-    let unsure = status.nodes.iter().filter(|node| node.sure == Some(false)).map(|node| node.id.to_string());
+    let unsure =
+        status.nodes.iter().filter(|node| node.sure == Some(false)).map(|node| node.id.to_string());
     let subject = match &unsure.collect::<Vec<_>>()[..] {
         [] => return None,
         [one] => format!("node {one} is"),
@@ -243,7 +276,9 @@ fn explain_unsure(status: &ClusterStatus) -> Option<String> {
         true => "as is normal for 10 s after a start, a pause or a cut".to_owned(),
         false => format!("with only {reached} of {all} servers in reach"),
     };
-    Some(format!("ap: {subject} unsure, {why}: answers may lack live entries, and http_sd answers 503"))
+    Some(format!(
+        "ap: {subject} unsure, {why}: answers may lack live entries, and http_sd answers 503"
+    ))
 }
 
 fn disk(disk: &DiskStatus) -> String {
@@ -260,7 +295,10 @@ fn disk(disk: &DiskStatus) -> String {
 pub(super) fn size(bytes: u64) -> String {
     let units = [("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
     let fits = units.into_iter().find(|(_, unit)| bytes as f64 >= *unit);
-    fits.map_or_else(|| format!("{bytes} bytes"), |(name, unit)| format!("{:.1} {name}", bytes as f64 / unit))
+    fits.map_or_else(
+        || format!("{bytes} bytes"),
+        |(name, unit)| format!("{:.1} {name}", bytes as f64 / unit),
+    )
 }
 
 /// The result of a change of the cluster, as a sentence or as JSON.
@@ -287,7 +325,10 @@ impl ChangeResult for UpgradeBody {
     fn describe(&self) -> String {
         match self.raised {
             true => format!("the cluster has version {} now", self.cluster_version),
-            false => format!("the cluster has version {}, and no node speaks a newer one", self.cluster_version),
+            false => format!(
+                "the cluster has version {}, and no node speaks a newer one",
+                self.cluster_version
+            ),
         }
     }
 }

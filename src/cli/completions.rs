@@ -30,7 +30,8 @@ fn with_hints(command: Command) -> Command {
 }
 
 fn with_hint(arg: Arg) -> Arg {
-    let is_described = arg.get_value_hint() != ValueHint::Unknown || !arg.get_possible_values().is_empty();
+    let is_described =
+        arg.get_value_hint() != ValueHint::Unknown || !arg.get_possible_values().is_empty();
     if is_described || !arg.get_action().takes_values() {
         return arg;
     }

@@ -40,8 +40,10 @@ struct ListArgs {
 
 pub(super) fn run(args: ConflictsArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ConflictsCommand::List(args.list)) {
-        ConflictsCommand::List(ListArgs { page, connect }) => connect
-            .call(async |client| client.call(Call::conflicts(page.after.as_deref(), page.limit)).await, print_records),
+        ConflictsCommand::List(ListArgs { page, connect }) => connect.call(
+            async |client| client.call(Call::conflicts(page.after.as_deref(), page.limit)).await,
+            print_records,
+        ),
         ConflictsCommand::Ack { id, connect } => acknowledge(&id, &connect),
     }
 }

@@ -21,7 +21,12 @@ pub(super) struct Connect {
     #[command(flatten)]
     servers: Servers,
     /// Give up after this many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 2_000, value_parser = number::<u64>(1..=30_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 2_000,
+        value_parser = number::<u64>(1..=30_000)
+    )]
     timeout_ms: u64,
     /// Print the answer as JSON
     #[arg(long)]
@@ -90,8 +95,15 @@ impl Connect {
     }
 
     /// Returns a client that calls a function for everything that it does by itself.
-    pub fn client_with(&self, on_event: impl Fn(ClientEvent) + Send + Sync + 'static) -> Result<Client, UsageError> {
-        Ok(self.servers.builder(self.mode, Duration::from_millis(self.timeout_ms))?.on_event(on_event).build()?)
+    pub fn client_with(
+        &self,
+        on_event: impl Fn(ClientEvent) + Send + Sync + 'static,
+    ) -> Result<Client, UsageError> {
+        Ok(self
+            .servers
+            .builder(self.mode, Duration::from_millis(self.timeout_ms))?
+            .on_event(on_event)
+            .build()?)
     }
 
     /// Returns the URLs of `--endpoints`.
@@ -121,7 +133,8 @@ impl Servers {
             return self.endpoints.clone();
         }
         // `quorate dev` needs no access token, and a secret must not go to a discovered address.
-        let has_credential = self.credential_file.is_some() || std::env::var_os("QUORATE_CREDENTIAL").is_some();
+        let has_credential =
+            self.credential_file.is_some() || std::env::var_os("QUORATE_CREDENTIAL").is_some();
         let discovered = if has_credential { None } else { dev_urls() };
         discovered.unwrap_or_else(|| vec![first_url()])
     }
@@ -159,11 +172,18 @@ impl Servers {
             && let Some(url) = self.endpoints.iter().find(|url| url.starts_with("https://"))
         {
             return Err(UsageError(format!(
-                "to verify {url}, pass its CA certificate with --tls-roots ca.pem (or use http:// if it has no TLS)"
+                "to verify {url}, pass its CA certificate with --tls-roots ca.pem (or use http:// \
+                 if it has no TLS)"
             )));
         }
         let cluster_id = self.cluster_id.as_deref().unwrap_or_default();
-        files.add_to(Client::builder().endpoints(self.urls()).cluster_id(cluster_id).mode(mode).timeout(timeout))
+        files.add_to(
+            Client::builder()
+                .endpoints(self.urls())
+                .cluster_id(cluster_id)
+                .mode(mode)
+                .timeout(timeout),
+        )
     }
 }
 
@@ -245,10 +265,12 @@ pub(super) fn explain_wait(error: &Error) -> String {
 
 /// Returns a line for each server, with the advice in the first one.
 fn by_server(causes: &Causes, advice: &str) -> String {
-    let lines = causes.by_server().iter().enumerate().map(|(index, (server, cause))| match (index, advice) {
-        (0, "") => format!("{server}: {cause}"),
-        (0, _) => format!("{server}: {}; {advice}", cause.to_string().trim_end_matches('.')),
-        _ => format!("\n  {server}: {cause}"),
+    let lines = causes.by_server().iter().enumerate().map(|(index, (server, cause))| {
+        match (index, advice) {
+            (0, "") => format!("{server}: {cause}"),
+            (0, _) => format!("{server}: {}; {advice}", cause.to_string().trim_end_matches('.')),
+            _ => format!("\n  {server}: {cause}"),
+        }
     });
     lines.collect()
 }
@@ -258,14 +280,19 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
     match cause {
         Cause::Unreachable(_) => "check --endpoints, and that a server is running there",
         Cause::TimedOut => "try a longer --timeout-ms",
-        Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) if without_majority.is_empty() => {
+        Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader)
+            if without_majority.is_empty() =>
+        {
             "start its other nodes, or choose a server that reaches them with --endpoints"
         }
         Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) => without_majority,
         Cause::Server(FailureReason::Overloaded) => "try again in a moment",
-        Cause::Server(FailureReason::Starting) => "its log and its /readyz say what it is waiting for",
+        Cause::Server(FailureReason::Starting) => {
+            "its log and its /readyz say what it is waiting for"
+        }
         Cause::Server(FailureReason::Full) => {
-            "delete entries, or give the servers more --memory or disk space; see `quorate usage` and their logs"
+            "delete entries, or give the servers more --memory or disk space; see `quorate usage` \
+             and their logs"
         }
         Cause::Server(FailureReason::NotLeader { .. }) => "pass the leader's URL with --endpoints",
         Cause::Rejected { code: Code::Unauthorized, .. } => "pass the token with --credential-file",

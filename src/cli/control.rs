@@ -29,7 +29,10 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the port of the first node, which commands ask by default, as the user has written it.
 pub(super) fn first_port() -> String {
-    std::env::var(PORT_VARIABLE).ok().filter(|port| !port.is_empty()).unwrap_or_else(|| HTTP_PORT.to_string())
+    std::env::var(PORT_VARIABLE)
+        .ok()
+        .filter(|port| !port.is_empty())
+        .unwrap_or_else(|| HTTP_PORT.to_string())
 }
 
 pub(super) fn first_url() -> String {
@@ -44,7 +47,8 @@ pub(super) fn dev_urls() -> Option<Vec<String>> {
     static URLS: LazyLock<Option<Vec<String>>> = LazyLock::new(|| {
         // The caller may be inside a runtime already, so this one needs its own thread.
         let discovery = std::thread::Builder::new().spawn(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
             runtime.block_on(discover())
         });
         discovery.ok()?.join().ok()?
@@ -101,8 +105,12 @@ impl NodeAction {
     /// Says what was done to this node, and how it is undone.
     pub fn done_to(self, node: u16) -> String {
         match self {
-            NodeAction::Kill => format!("node {node} was killed; start it again with: quorate restart {node}"),
-            NodeAction::Pause => format!("node {node} is paused; resume it with: quorate resume {node}"),
+            NodeAction::Kill => {
+                format!("node {node} was killed; start it again with: quorate restart {node}")
+            }
+            NodeAction::Pause => {
+                format!("node {node} is paused; resume it with: quorate resume {node}")
+            }
             NodeAction::Resume => format!("node {node} is running again"),
             NodeAction::Restart => format!("node {node} is being started again"),
         }
@@ -136,7 +144,10 @@ async fn list(State(nodes): State<Arc<LocalNodes>>) -> Response {
     json(&members.map(|(id, node)| describe(*id, node)).collect::<Vec<_>>())
 }
 
-async fn act(State(nodes): State<Arc<LocalNodes>>, Path((id, action)): Path<(u16, NodeAction)>) -> Response {
+async fn act(
+    State(nodes): State<Arc<LocalNodes>>,
+    Path((id, action)): Path<(u16, NodeAction)>,
+) -> Response {
     let Some(node) = nodes.get(&id) else {
         return (StatusCode::NOT_FOUND, format!("this cluster has no node {id}")).into_response();
     };
@@ -157,19 +168,31 @@ fn json(body: &impl Serialize) -> Response {
 }
 
 fn describe(id: u16, node: &ControlledNode) -> NodeBody {
-    NodeBody { node: id, url: node.url.clone(), condition: node.process.condition(), process: node.process.pid() }
+    NodeBody {
+        node: id,
+        url: node.url.clone(),
+        condition: node.process.condition(),
+        process: node.process.pid(),
+    }
 }
 
 /// Refuses web pages, which any browser on this machine would let call this address, but for pages
 /// that the nodes serve.
-async fn own_pages_only(State(nodes): State<Arc<LocalNodes>>, request: Request, next: Next) -> Response {
-    let Some(origin) = request.headers().get(ORIGIN).cloned() else { return next.run(request).await };
+async fn own_pages_only(
+    State(nodes): State<Arc<LocalNodes>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some(origin) = request.headers().get(ORIGIN).cloned() else {
+        return next.run(request).await;
+    };
     let is_own = |node: &ControlledNode| {
         let by_name = node.url.replace("127.0.0.1", "localhost");
         origin == node.url.as_str() || origin == by_name.as_str()
     };
     if !nodes.values().any(is_own) {
-        return (StatusCode::FORBIDDEN, "web pages of other servers may not control this cluster").into_response();
+        return (StatusCode::FORBIDDEN, "web pages of other servers may not control this cluster")
+            .into_response();
     }
     let mut response = next.run(request).await;
     response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);

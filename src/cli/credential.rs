@@ -35,7 +35,10 @@ pub(super) enum CredentialCommand {
 pub(super) fn run(command: CredentialCommand) -> Exit {
     let CredentialCommand::New { name, read, write, admin, json } = command;
     if !admin && read.is_empty() && write.is_empty() {
-        eprintln!("note: this token allows only /metrics and /v1/cluster; for more, add --read, --write or --admin");
+        eprintln!(
+            "note: this token allows only /metrics and /v1/cluster; for more, add --read, --write \
+             or --admin"
+        );
     }
     let minted = create_credential(&Rights { name, read, write, admin });
     if json {

@@ -31,7 +31,10 @@ impl PrefixArgs {
 
 fn parse_prefix(text: &str) -> Result<String, &'static str> {
     match text {
-        "" => Err("an empty prefix would delete everything; check for an unset variable, and name each prefix"),
+        "" => {
+            Err("an empty prefix would delete everything; check for an unset variable, and name \
+                each prefix")
+        }
         _ => Ok(text.to_owned()),
     }
 }
@@ -71,7 +74,12 @@ pub(super) async fn run(client: &Client, mut request: DeletePrefixBody, format: 
     match format {
         Format::Json => print(&json!(totals).to_string()),
         Format::Text if totals.complete => {
-            print(&format!("{} in {}, {} with a lease", totals.describe(request.target), client.mode(), totals.leased));
+            print(&format!(
+                "{} in {}, {} with a lease",
+                totals.describe(request.target),
+                client.mode(),
+                totals.leased
+            ));
         }
         Format::Text => {}
     }

@@ -39,7 +39,12 @@ pub(super) struct DevArgs {
     nodes: u16,
     /// The first node's HTTP port; the others follow. The ports for nodes are 100 higher, and the
     /// port below this one is for `quorate kill` and the like
-    #[arg(long, env = PORT_VARIABLE, default_value_t = HTTP_PORT, value_parser = number::<u16>(2..=65_400))]
+    #[arg(
+        long,
+        env = PORT_VARIABLE,
+        default_value_t = HTTP_PORT,
+        value_parser = number::<u16>(2..=65_400)
+    )]
     http_port: u16,
     /// The directory for the nodes' data
     #[arg(long, default_value = "quorate-data/dev")]
@@ -57,16 +62,22 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     let known = known_nodes(&args.data);
     let removed = known.values().flat_map(|node| &node.removed).copied().collect::<BTreeSet<_>>();
     let all = (1..=args.nodes).chain(known.keys().copied()).collect::<BTreeSet<_>>();
-    let (removed, ids): (Vec<u16>, Vec<u16>) = all.into_iter().partition(|id| removed.contains(&NodeId::from(*id)));
+    let (removed, ids): (Vec<u16>, Vec<u16>) =
+        all.into_iter().partition(|id| removed.contains(&NodeId::from(*id)));
     for id in &removed {
         println!("node {id} was removed from this cluster for good: the others go on without it");
     }
     if ids.len() < usize::from(args.nodes)
-        && let Some(next) = ids.iter().chain(&removed).max().map(|last| last + 1).filter(|next| *next <= NODES_MAX)
+        && let Some(next) =
+            ids.iter().chain(&removed).max().map(|last| last + 1).filter(|next| *next <= NODES_MAX)
     {
         println!("to add a new node: quorate dev --nodes {next}");
     }
-    ensure!(!ids.is_empty(), "no node of this cluster is left: choose another --data than {}", args.data.display());
+    ensure!(
+        !ids.is_empty(),
+        "no node of this cluster is left: choose another --data than {}",
+        args.data.display()
+    );
     let control = args.control();
     for port in ids.iter().flat_map(|id| [args.port(*id), args.port(*id) + PEER_PORT_OFFSET]) {
         bind(port, "")?;
@@ -75,7 +86,11 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     let listener = bind(control, " (the one below --http-port, for `quorate kill` and the like)")?;
     let (failed, mut failures) = unbounded_channel();
     let node = |id: &u16| LocalNode::new(&args, *id, &ids, failed.clone());
-    let nodes = ids.iter().map(node).collect::<io::Result<Vec<_>>>().context("cannot find the quorate executable")?;
+    let nodes = ids
+        .iter()
+        .map(node)
+        .collect::<io::Result<Vec<_>>>()
+        .context("cannot find the quorate executable")?;
     let (exit, nodes) = super::runtime()?.block_on(async {
         let mut running = LocalNodes::new();
         let serving = async {
@@ -143,8 +158,11 @@ impl DevArgs {
         println!("  quorate register hello --owner me --endpoints {first_url}");
         println!("  quorate whereis hello --endpoints {last_url}");
         if ids.len() > 1 {
-            let port =
-                if self.http_port == HTTP_PORT { String::new() } else { format!(" --http-port {}", self.http_port) };
+            let port = if self.http_port == HTTP_PORT {
+                String::new()
+            } else {
+                format!(" --http-port {}", self.http_port)
+            };
             println!("\nCut node {first} off from the others, and heal the cut:");
             println!("  quorate cut {first}{port}\n  quorate heal{port}");
             println!("\nKill a node, and start it again:");
@@ -184,14 +202,18 @@ impl LocalNode {
         ];
         // A node that has just started may not know the addresses of the others, where the live
         // page can come from.
-        let origins = ids
-            .iter()
-            .flat_map(|id| ["127.0.0.1", "localhost"].map(|host| format!("http://{host}:{}", args.port(*id))));
+        let origins = ids.iter().flat_map(|id| {
+            ["127.0.0.1", "localhost"].map(|host| format!("http://{host}:{}", args.port(*id)))
+        });
         let page = [
             ("--allow-origin", origins.collect::<Vec<_>>().join(",")),
             ("--control", format!("127.0.0.1:{}", args.control())),
         ];
-        let flags = flags.into_iter().chain(page).flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
+        let flags = flags
+            .into_iter()
+            .chain(page)
+            .flat_map(|(flag, value)| [flag.to_owned(), value])
+            .collect();
         Ok(Self { id, url: args.url(id), data, program: std::env::current_exe()?, flags, failed })
     }
 
@@ -205,7 +227,8 @@ impl LocalNode {
         let Ok(caller) = Caller::new(&self.url) else { return false };
         let deadline = Instant::now() + START_MAX;
         while Instant::now() < deadline {
-            if caller.call(Call::ready(None), &CallOptions::with_timeout(ANSWER_MAX)).await.is_ok() {
+            if caller.call(Call::ready(None), &CallOptions::with_timeout(ANSWER_MAX)).await.is_ok()
+            {
                 return true;
             }
             sleep(POLL_PERIOD).await;
@@ -218,9 +241,13 @@ impl Program for LocalNode {
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         // All nodes of this cluster are listed, so no other one can know them.
-        command.args(["serve", "--exit-with-stdin", "--enable-faults", "--found-after-ms", "0"]).args(&self.flags);
+        command
+            .args(["serve", "--exit-with-stdin", "--enable-faults", "--found-after-ms", "0"])
+            .args(&self.flags);
         // The variables of the environment are meant for other commands.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_"))
+        {
             command.env_remove(name);
         }
         if std::env::var_os(logging::VARIABLE).is_none() {
@@ -259,6 +286,9 @@ fn is_removed(data: &Path, id: u16) -> bool {
 /// Listens on a port of the loopback interface. `purpose` follows the port in an error.
 fn bind(port: u16, purpose: &str) -> anyhow::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).with_context(|| {
-        format!("cannot use port {port}{purpose}: stop what listens there (another quorate dev?) or choose another --http-port")
+        format!(
+            "cannot use port {port}{purpose}: stop what listens there (another quorate dev?) or \
+             choose another --http-port"
+        )
     })
 }

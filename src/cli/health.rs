@@ -29,7 +29,12 @@ pub(super) struct HealthArgs {
     #[arg(long, requires = "ready")]
     mode: Option<Mode>,
     /// Try again for this many seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = number::<u64>(0..=86_400))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 0,
+        value_parser = number::<u64>(0..=86_400)
+    )]
     wait: u64,
     /// The node's --http
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value_t = default_address())]
@@ -114,11 +119,15 @@ impl HealthArgs {
             Ok(answer) => answer,
             // The node spoke TLS and rejected the certificate, so it lives.
             Err(Cause::Lost(_)) if self.tls_client_ca.is_some() && !self.ready => {
-                return Ok(format!("the node at {at} lives; it does not take its own certificate as a client's"));
+                return Ok(format!(
+                    "the node at {at} lives; it does not take its own certificate as a client's"
+                ));
             }
             Err(why) => return Err(format!("the node at {at} does not answer: {why}")),
         };
-        let foreign = |_| format!("the server at {at} answers with status {status}, but it is no Quorate node");
+        let foreign = |_| {
+            format!("the server at {at} answers with status {status}, but it is no Quorate node")
+        };
         if status == 200 {
             let ReadyBody { node, .. } = serde_json::from_slice(&body).map_err(foreign)?;
             if node == 0 {
@@ -139,7 +148,9 @@ pub(super) async fn agent_readiness(http: Option<SocketAddr>) -> Readiness {
     };
     match caller.status("/readyz", ANSWER_TIMEOUT).await {
         Ok(200) => Readiness::Ready,
-        _ => Readiness::NotReady("the agent has not read the catalog from a server; its log says why".to_owned()),
+        _ => Readiness::NotReady(
+            "the agent has not read the catalog from a server; its log says why".to_owned(),
+        ),
     }
 }
 

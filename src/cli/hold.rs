@@ -9,7 +9,9 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use quorate_api::{EndTime, Entry, Holder, Member, Meta, Mode, TTL_MS_MAX, TTL_MS_MIN, lease, write};
+use quorate_api::{
+    EndTime, Entry, Holder, Member, Meta, Mode, TTL_MS_MAX, TTL_MS_MIN, lease, write,
+};
 use quorate_client::{Client, ClientEvent, Election, Error, Group, MoveReason};
 use quorate_server::{STDERR, STDOUT};
 
@@ -33,30 +35,44 @@ fn describe_event(event: &ClientEvent) -> String {
     match event {
         ClientEvent::Moved { from, to, reason } => {
             let why = match reason {
-                MoveReason::Unsure => "is or was cut off, or has just started, and the new server reaches a majority",
+                MoveReason::Unsure => {
+                    "is or was cut off, or has just started, and the new server reaches a majority"
+                }
                 MoveReason::LeaseUnknown => "does not know the lease",
                 _ => "does not answer",
             };
             format!("moved to {to}, because {from} {why}")
         }
         ClientEvent::NoMajority { server } => format!(
-            "warning: {server} reaches no majority of the cluster, and there is no server to move to; \
-            entries may be missing there and elsewhere; check that --endpoints names all servers"
+            "warning: {server} reaches no majority of the cluster, and there is no server to move \
+             to; entries may be missing there and elsewhere; check that --endpoints names all \
+             servers"
         ),
         ClientEvent::LeaseLost(why) => format!("{why}; making a new lease"),
-        ClientEvent::LeaseDelayed(error) => format!("no new lease yet, still trying: {}", explain_wait(error)),
+        ClientEvent::LeaseDelayed(error) => {
+            format!("no new lease yet, still trying: {}", explain_wait(error))
+        }
         ClientEvent::LeaseReplaced(lease) => format!("the new lease is {lease}"),
-        ClientEvent::Missing(Holder::Owner(name, _)) => format!("the server lacks {name}; registering it again"),
+        ClientEvent::Missing(Holder::Owner(name, _)) => {
+            format!("the server lacks {name}; registering it again")
+        }
         ClientEvent::Missing(Holder::Member(group, member)) => {
             format!("the membership of {member} in {group} was ended or taken")
         }
-        ClientEvent::Twin(Holder::Owner(..)) => unreachable!("a name that somebody else has is lost"),
+        ClientEvent::Twin(Holder::Owner(..)) => {
+            unreachable!("a name that somebody else has is lost")
+        }
         ClientEvent::Twin(Holder::Member(group, member)) => {
-            format!("another process has joined {group} as {member}; this one joins again when that one leaves")
+            format!(
+                "another process has joined {group} as {member}; this one joins again when that \
+                 one leaves"
+            )
         }
         ClientEvent::Restored(entry) => match &entry.holder {
             Holder::Owner(..) => format!("{} again, token {}", describe(entry), entry.token),
-            Holder::Member(group, member) => format!("{member} has joined {group} again, token {}", entry.token),
+            Holder::Member(group, member) => {
+                format!("{member} has joined {group} again, token {}", entry.token)
+            }
         },
         other => format!("{other:?}"),
     }
@@ -64,7 +80,9 @@ fn describe_event(event: &ClientEvent) -> String {
 
 /// Parses a time that a lease can last, such as `10s` or `1m 30s`.
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let duration = text.parse::<SignedDuration>().map_err(|_| "expected a time such as 10s, 5m or 1h".to_owned())?;
+    let duration = text
+        .parse::<SignedDuration>()
+        .map_err(|_| "expected a time such as 10s, 5m or 1h".to_owned())?;
     let bounds = Duration::from_millis(TTL_MS_MIN)..=Duration::from_millis(TTL_MS_MAX);
     Duration::try_from(duration)
         .ok()
@@ -76,7 +94,9 @@ pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
 pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
     let held = match election.try_now().await {
         Ok(held) => held,
-        Err(Error::Refused(refusal)) => return print_refusal(&refusal, election.name().as_str(), format),
+        Err(Error::Refused(refusal)) => {
+            return print_refusal(&refusal, election.name().as_str(), format);
+        }
         Err(error) => return report(&error),
     };
     print_held(&held.granted().entry, format);
@@ -87,7 +107,13 @@ pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
 }
 
 /// Stays in a group until a signal comes.
-pub(super) async fn hold_membership(group: Group, member: Member, meta: Meta, ttl: Duration, format: Format) -> Exit {
+pub(super) async fn hold_membership(
+    group: Group,
+    member: Member,
+    meta: Meta,
+    ttl: Duration,
+    format: Format,
+) -> Exit {
     let held = match group.try_join(&member, &meta, ttl).await {
         Ok(held) => held,
         Err(error) => return report(&error),
@@ -125,7 +151,11 @@ pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
 fn print_held(entry: &Entry, format: Format) {
     match format {
         Format::Json => print_json(&write::entry(entry, None)),
-        Format::Text => STDOUT.line(&format!("{}, token {}, until this command ends", describe(entry), entry.token)),
+        Format::Text => STDOUT.line(&format!(
+            "{}, token {}, until this command ends",
+            describe(entry),
+            entry.token
+        )),
     }
 }
 

@@ -13,7 +13,8 @@ pub(super) async fn execute(client: &Client, action: &Action) -> Result<Reply<Ou
     let deadline = Instant::now() + client.options().timeout;
     let mut current = None;
     if let Some(query) = lookup(action) {
-        let Reply { value, revision, provenance } = client.query(&query).await.map_err(not_applied)?;
+        let Reply { value, revision, provenance } =
+            client.query(&query).await.map_err(not_applied)?;
         if let Answer::Entry(entry) = value {
             if let Some(value) = outcome_without_write(client, action, &entry) {
                 return Ok(Reply { value, revision, provenance });
@@ -44,7 +45,9 @@ pub(super) async fn execute(client: &Client, action: &Action) -> Result<Reply<Ou
             Outcome::Refused(Refusal::RevisionStale { current }) => current.clone(),
             _ => return Ok(reply),
         };
-        if let Some(value) = current.as_ref().and_then(|entry| outcome_without_write(client, action, entry)) {
+        if let Some(value) =
+            current.as_ref().and_then(|entry| outcome_without_write(client, action, entry))
+        {
             return Ok(Reply { value, ..reply });
         }
         if Instant::now() >= deadline {
@@ -59,7 +62,9 @@ fn lookup(action: &Action) -> Option<Query> {
     match action.clone() {
         Action::Register { condition: Condition::Free | Condition::Absent, .. } => None,
         Action::Register { name, .. } => Some(Query::Whereis { name, token: None }),
-        Action::Join { group, member, .. } => Some(Query::Membership { group, member, token: None }),
+        Action::Join { group, member, .. } => {
+            Some(Query::Membership { group, member, token: None })
+        }
         _ => None,
     }
 }
@@ -93,10 +98,16 @@ fn outcome_without_write(client: &Client, action: &Action, current: &Entry) -> O
 fn with_meta_of(action: &Action, current: Option<&Entry>) -> Action {
     let mut action = action.clone();
     match (&mut action, current) {
-        (Action::Register { condition: condition @ Condition::Free, .. }, None) => *condition = Condition::Absent,
-        (Action::Register { owner, meta, condition, .. }, Some(current)) if owner.as_str() == current.holder_text() => {
+        (Action::Register { condition: condition @ Condition::Free, .. }, None) => {
+            *condition = Condition::Absent
+        }
+        (Action::Register { owner, meta, condition, .. }, Some(current))
+            if owner.as_str() == current.holder_text() =>
+        {
             *meta = current.meta.clone();
-            if [Condition::Free, Condition::Present, Condition::Token(current.token)].contains(condition) {
+            if [Condition::Free, Condition::Present, Condition::Token(current.token)]
+                .contains(condition)
+            {
                 *condition = Condition::Unchanged(current.revision.clone());
             }
         }

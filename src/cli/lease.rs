@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_api::{Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, lease};
+use quorate_api::{
+    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, lease,
+};
 use quorate_client::Call;
 
 use super::Exit;
@@ -75,47 +77,67 @@ pub(super) enum LeaseCommand {
 pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
     match command {
         LeaseCommand::Create { ttl, id, connect } => {
-            let action = Action::CreateLease { lease: id, ttl_ms: ttl.as_millis() as u64, credential: None };
+            let action =
+                Action::CreateLease { lease: id, ttl_ms: ttl.as_millis() as u64, credential: None };
             execute(&connect, &action)
         }
-        LeaseCommand::Revoke { lease, connect } => execute(&connect, &Action::RevokeLease { lease, by: None }),
+        LeaseCommand::Revoke { lease, connect } => {
+            execute(&connect, &Action::RevokeLease { lease, by: None })
+        }
         LeaseCommand::RevokeAll(args) => revoke_all(args),
-        LeaseCommand::List { page, connect } => query(&connect, &Query::Leases { page: page.into(), of: None }),
-        LeaseCommand::Get { lease, page, connect } => query(&connect, &Query::Lease { lease, page: page.into() }),
+        LeaseCommand::List { page, connect } => {
+            query(&connect, &Query::Leases { page: page.into(), of: None })
+        }
+        LeaseCommand::Get { lease, page, connect } => {
+            query(&connect, &Query::Lease { lease, page: page.into() })
+        }
         LeaseCommand::Keepalive { leases, token, seen, connect } if !token.is_empty() => {
-            let [lease] = &leases[..] else { return Ok(super::usage("--token is for one lease: name only that")) };
+            let [lease] = &leases[..] else {
+                return Ok(super::usage("--token is for one lease: name only that"));
+            };
             let parsed = token.iter().filter_map(|text| connect.token(Some(text)).transpose());
             let tokens = match parsed.collect::<Result<Vec<_>, _>>() {
                 Ok(tokens) => tokens,
                 Err(UsageError(why)) => return Ok(super::usage(&format!("--token: {why}"))),
             };
             connect.call(
-                async |client| client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await,
+                async |client| {
+                    client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await
+                },
                 |result, format| print_keep_alive(connect.mode, lease, result, format),
             )
         }
         LeaseCommand::Keepalive { leases, seen, connect, .. } => {
             let mode = connect.mode;
             connect.call(
-                async |client| client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await,
+                async |client| {
+                    client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await
+                },
                 |results, format| print_keep_alives(mode, &leases, results, format),
             )
         }
         LeaseCommand::Hold { ttl, connect } => {
             let format = connect.format();
             connect::run(
-                reporting_client(&connect).map(|client| async move { Ok(hold_lease(client, ttl, format).await) }),
+                reporting_client(&connect)
+                    .map(|client| async move { Ok(hold_lease(client, ttl, format).await) }),
             )
         }
     }
 }
 
 fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
-    connect.call(async |client| client.execute(action).await, |reply, format| print_outcome(action, reply, format))
+    connect.call(
+        async |client| client.execute(action).await,
+        |reply, format| print_outcome(action, reply, format),
+    )
 }
 
 fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
-    connect.call(async |client| client.query(query).await, |reply, format| print_answer(query, reply, format))
+    connect.call(
+        async |client| client.query(query).await,
+        |reply, format| print_answer(query, reply, format),
+    )
 }
 
 /// Prints the result of each keep-alive. The exit code is "no" if one of them failed.
@@ -129,12 +151,20 @@ fn print_keep_alives(
         print_json(&lease::kept_alive_each(mode, leases, results));
         return if results.iter().all(Result::is_ok) { Exit::Yes } else { Exit::No };
     }
-    let exits = leases.iter().zip(results).map(|(lease, result)| print_keep_alive(mode, lease, result, format));
+    let exits = leases
+        .iter()
+        .zip(results)
+        .map(|(lease, result)| print_keep_alive(mode, lease, result, format));
     exits.max().unwrap_or(Exit::Yes)
 }
 
 /// Prints the result of one keep-alive. The exit code is "no" if the lease or a token is gone.
-fn print_keep_alive(mode: Mode, lease: &LeaseId, result: &Result<KeepAliveReply, Refusal>, format: Format) -> Exit {
+fn print_keep_alive(
+    mode: Mode,
+    lease: &LeaseId,
+    result: &Result<KeepAliveReply, Refusal>,
+    format: Format,
+) -> Exit {
     let reply = match result {
         Ok(reply) => reply,
         Err(refusal) => return print_refusal_in(mode, refusal, lease.as_str(), format),
@@ -144,7 +174,10 @@ fn print_keep_alive(mode: Mode, lease: &LeaseId, result: &Result<KeepAliveReply,
     } else {
         print(&format!("lease {lease} lives for another {} ms", reply.expires_in_ms));
         reply.ended.iter().for_each(|token| print(&format!("ended: token {token}")));
-        reply.unconfirmed.iter().for_each(|token| print(&format!("not shown at this server: token {token}")));
+        reply
+            .unconfirmed
+            .iter()
+            .for_each(|token| print(&format!("not shown at this server: token {token}")));
         for lost in &reply.lost {
             print(&format!("lost: {} to {}, record {}", lost.name, lost.winner.owner, lost.id));
         }

@@ -40,7 +40,12 @@ pub enum LocalCommand {
 #[derive(Args)]
 pub struct LocalCluster {
     /// The --http-port that `quorate dev` was given
-    #[arg(long, env = PORT_VARIABLE, default_value_t = HTTP_PORT, value_parser = number::<u16>(2..=65_400))]
+    #[arg(
+        long,
+        env = PORT_VARIABLE,
+        default_value_t = HTTP_PORT,
+        value_parser = number::<u16>(2..=65_400)
+    )]
     http_port: u16,
 }
 
@@ -85,7 +90,8 @@ impl FromStr for NodeList {
             "all" => Ok(Self::All),
             _ => {
                 let ids = text.split(',').map(str::parse).collect::<Result<_, _>>();
-                ids.map(Self::Ids).map_err(|_| "give node ids such as 1 or 1,2, or `leader`, or `all`")
+                ids.map(Self::Ids)
+                    .map_err(|_| "give node ids such as 1 or 1,2, or `leader`, or `all`")
             }
         }
     }
@@ -110,12 +116,17 @@ impl NodeList {
 async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
     let mut leaders = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
-        let status = Caller::new(&node.url)?.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_MAX)).await;
+        let status = Caller::new(&node.url)?
+            .call(Call::cluster(), &CallOptions::with_timeout(ANSWER_MAX))
+            .await;
         if let Some(status) = status.ok().filter(|status| status.leader == Some(status.node)) {
             leaders.insert(status.term, node.node);
         }
     }
-    leaders.into_values().next_back().context("no running node leads: name a node by its id, see quorate cluster")
+    leaders
+        .into_values()
+        .next_back()
+        .context("no running node leads: name a node by its id, see quorate cluster")
 }
 
 pub fn run(command: LocalCommand) -> anyhow::Result<Exit> {
@@ -142,7 +153,9 @@ async fn cut(args: CutArgs) -> anyhow::Result<String> {
     }
     let sides = with_the_rest(sides, &nodes)?;
     set_links(&nodes, |node| {
-        let Some(own) = sides.iter().find(|side| side.contains(&node)) else { return BTreeSet::new() };
+        let Some(own) = sides.iter().find(|side| side.contains(&node)) else {
+            return BTreeSet::new();
+        };
         sides.iter().filter(|side| *side != own).flatten().copied().collect()
     })
     .await?;
@@ -163,7 +176,11 @@ async fn act(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
         ids.extend(list.ids(&nodes).await?);
     }
     for id in &ids {
-        let answer = args.cluster.control()?.post(&format!("/nodes/{id}/{}", action.as_str()), &(), ANSWER_MAX).await;
+        let answer = args
+            .cluster
+            .control()?
+            .post(&format!("/nodes/{id}/{}", action.as_str()), &(), ANSWER_MAX)
+            .await;
         let (status, body) = answer.with_context(|| args.cluster.unreachable())?;
         ensure!(status == 200, "{}", String::from_utf8_lossy(&body));
     }
@@ -181,7 +198,8 @@ impl LocalCluster {
 
     fn unreachable(&self) -> String {
         format!(
-            "no local cluster answers at {}: start one with quorate dev, or give the --http-port that it was given",
+            "no local cluster answers at {}: start one with quorate dev, or give the --http-port \
+             that it was given",
             self.url()
         )
     }
@@ -202,7 +220,10 @@ impl LocalCluster {
 }
 
 /// Returns the sides of a cut. Of one side alone, the other one is the rest of the cluster.
-fn with_the_rest(mut sides: Vec<BTreeSet<u16>>, nodes: &[NodeBody]) -> anyhow::Result<Vec<BTreeSet<u16>>> {
+fn with_the_rest(
+    mut sides: Vec<BTreeSet<u16>>,
+    nodes: &[NodeBody],
+) -> anyhow::Result<Vec<BTreeSet<u16>>> {
     let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
     let mut seen = BTreeSet::new();
     for node in sides.iter().flatten() {
@@ -223,8 +244,13 @@ fn listed(nodes: &BTreeSet<u16>) -> String {
 
 /// Has every node drop what passes between it and those from which it is cut off. Both ends do, so
 /// that a cut holds while one of them is restarted.
-async fn set_links(nodes: &[NodeBody], cut_off_from: impl Fn(u16) -> BTreeSet<u16>) -> anyhow::Result<()> {
-    if let Some(NodeBody { node, .. }) = nodes.iter().find(|node| node.condition == ProcessState::Paused) {
+async fn set_links(
+    nodes: &[NodeBody],
+    cut_off_from: impl Fn(u16) -> BTreeSet<u16>,
+) -> anyhow::Result<()> {
+    if let Some(NodeBody { node, .. }) =
+        nodes.iter().find(|node| node.condition == ProcessState::Paused)
+    {
         // It cannot take the change, and would come back with its old links.
         bail!("node {node} is paused; resume it first with: quorate resume {node}");
     }
@@ -233,8 +259,11 @@ async fn set_links(nodes: &[NodeBody], cut_off_from: impl Fn(u16) -> BTreeSet<u1
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
         let peers = cut_off_from(node.node).into_iter();
         let cut = |peer| (NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
-        let faults = Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>(), ..Faults::default() };
-        let set = Caller::new(&node.url)?.call(Call::set_faults(&faults), &CallOptions::with_timeout(ANSWER_MAX)).await;
+        let faults =
+            Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>(), ..Faults::default() };
+        let set = Caller::new(&node.url)?
+            .call(Call::set_faults(&faults), &CallOptions::with_timeout(ANSWER_MAX))
+            .await;
         set.with_context(|| format!("node {} did not take the change", node.node))?;
         reached += 1;
     }

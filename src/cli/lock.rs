@@ -13,8 +13,8 @@ use std::time::Duration;
 use clap::Args;
 use quorate_api::{Entry, Meta, Mode, Name, Owner, Page, Refusal};
 use quorate_client::{
-    BootInstant, Client, Election, Error, HeldEntryLoss, LeaseLoss, Permit, PermitLoss, RecipeError, Semaphore,
-    WaitReason,
+    BootInstant, Client, Election, Error, HeldEntryLoss, LeaseLoss, Permit, PermitLoss,
+    RecipeError, Semaphore, WaitReason,
 };
 use quorate_server::STDERR;
 use tokio::sync::Notify;
@@ -35,11 +35,11 @@ const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exit codes: those of the command (128 + N if signal N ended it). If quorate itself fails, standard error has a \
-    line that begins with \"quorate: \": 1 the name is taken (with --no-wait or --wait-timeout), \
-    2 the name was lost and the command stopped, \
-    3 the name could not be registered or the guard process failed, 64 usage, or the name is in use with another --limit, \
-    126 the command cannot be run, 127 there is no such command."
+    after_help = "Exit codes: those of the command (128 + N if signal N ended it). If quorate \
+        itself fails, standard error has a line that begins with \"quorate: \": 1 the name is \
+        taken (with --no-wait or --wait-timeout), 2 the name was lost and the command stopped, 3 \
+        the name could not be registered or the guard process failed, 64 usage, or the name is in \
+        use with another --limit, 126 the command cannot be run, 127 there is no such command."
 )]
 pub(super) struct LockArgs {
     name: Name,
@@ -75,7 +75,10 @@ pub(super) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     };
     let mut signals = SignalRelay::start()?;
     if args.connect.mode == Mode::Ap && args.limit.is_none() {
-        STDERR.line("warning: in ap two commands can hold a name at once, even without a partition; use --mode cp");
+        STDERR.line(
+            "warning: in ap two commands can hold a name at once, even without a partition; use \
+             --mode cp",
+        );
     }
     let runtime = super::runtime()?;
     let ended = runtime.block_on(hold_and_run(&args, &client, &mut signals));
@@ -108,7 +111,9 @@ async fn hold_and_run(
         && let Err(error) = held.release().await
         && end.status().is_some()
     {
-        STDERR.last_line(&format!("quorate: the name was not given up and will end with its lease: {error}"));
+        STDERR.last_line(&format!(
+            "quorate: the name was not given up and will end with its lease: {error}"
+        ));
     }
     Ok(end.status().ok_or(Exit::Unknown))
 }
@@ -116,13 +121,17 @@ async fn hold_and_run(
 /// Returns false if the lease is lost in `cp`, where a release would only wait for a timeout. In
 /// `ap` a server may still have a lost lease, whose grant would beat the next holder's.
 async fn needs_release(held: &Permit, client: &Client) -> bool {
-    let is_unrenewed =
-        !held.is_held() && held.lost().await == PermitLoss::Entry(HeldEntryLoss::Lease(LeaseLoss::Unrenewed));
+    let is_unrenewed = !held.is_held()
+        && held.lost().await == PermitLoss::Entry(HeldEntryLoss::Lease(LeaseLoss::Unrenewed));
     !is_unrenewed || client.mode() == Mode::Ap
 }
 
 /// Waits for the name or a permit, and says why it waits. Fails with a message and an exit code.
-async fn acquire(args: &LockArgs, client: &Client, signals: &mut SignalRelay) -> Result<Permit, (String, Exit)> {
+async fn acquire(
+    args: &LockArgs,
+    client: &Client,
+    signals: &mut SignalRelay,
+) -> Result<Permit, (String, Exit)> {
     let name = &args.name;
     let wait_timeout = args.wait_timeout.filter(|time| !time.is_zero());
     let tries_once = args.no_wait || args.wait_timeout == Some(Duration::ZERO);
@@ -156,7 +165,8 @@ async fn acquire(args: &LockArgs, client: &Client, signals: &mut SignalRelay) ->
     let owner = args.owner.clone().unwrap_or_else(default_owner);
     let result = match args.limit {
         Some(limit) => {
-            let semaphore = Semaphore::new(client, name, &owner, limit).map_err(explain_recipe)?.ttl(args.ttl);
+            let semaphore =
+                Semaphore::new(client, name, &owner, limit).map_err(explain_recipe)?.ttl(args.ttl);
             semaphore.acquire_until(interrupted, on_wait).await.map_err(explain_recipe)
         }
         None => tokio::select! {
@@ -213,10 +223,14 @@ async fn acquire_name(
     let election = election.ttl(args.ttl).meta(args.meta.clone()).single_grant();
     let held = match tries_once {
         true => election.try_now().await,
-        false => election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await,
+        false => {
+            election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await
+        }
     };
     held.map(Permit::from).map_err(|error| match holder(&error) {
-        Some(current) => (format!("{name} is {}'s, token {}", current.holder_text(), current.token), Exit::No),
+        Some(current) => {
+            (format!("{name} is {}'s, token {}", current.holder_text(), current.token), Exit::No)
+        }
         None => explain(&error, ""),
     })
 }
@@ -227,7 +241,8 @@ async fn semaphore_limit(client: &Client, name: &Name) -> Option<u64> {
     if client.mode() == Mode::Ap {
         return None;
     }
-    let waiters = client.without_retries().members(format!("{name}/waiters"), Page::default()).await.ok()?;
+    let waiters =
+        client.without_retries().members(format!("{name}/waiters"), Page::default()).await.ok()?;
     let oldest = waiters.items.iter().min_by_key(|waiter| waiter.token)?;
     oldest.meta.decode::<serde_json::Value>().ok()?["limit"].as_u64()
 }
@@ -251,13 +266,16 @@ fn is_news(last: &WaitReason, reason: &WaitReason) -> bool {
 
 fn describe_wait(reason: &WaitReason) -> String {
     match reason {
-        WaitReason::Queued { ahead } => format!("with {ahead} ahead in the queue, including the holders"),
+        WaitReason::Queued { ahead } => {
+            format!("with {ahead} ahead in the queue, including the holders")
+        }
         WaitReason::Failed(error) => match holder(error) {
             Some(current) => format!("held by {}", current.holder_text()),
             None => format!("which no server can grant now: {}", explain_wait(error)),
         },
         WaitReason::PlaceLost(why) => format!("again at the back of the queue, because {why}"),
-        _ => "because no server has responded yet; check --endpoints, or ask `quorate cluster` why".to_owned(),
+        _ => "because no server has responded yet; check --endpoints, or ask `quorate cluster` why"
+            .to_owned(),
     }
 }
 
@@ -272,7 +290,9 @@ fn explain_recipe(error: RecipeError) -> (String, Exit) {
 fn default_owner() -> Owner {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let owner = format!("{host}/{}", std::process::id());
-    owner.parse().unwrap_or_else(|_| std::process::id().to_string().parse().expect("digits make an owner"))
+    owner
+        .parse()
+        .unwrap_or_else(|_| std::process::id().to_string().parse().expect("digits make an owner"))
 }
 
 /// Runs the command until it and its descendants have ended. Also returns why the guard has stopped
@@ -283,7 +303,9 @@ async fn run_command(
     signals: &mut SignalRelay,
 ) -> anyhow::Result<(ProgramEnd, String)> {
     let token = ("QUORATE_FENCING_TOKEN", held.token().to_string());
-    let mut program = ChildProgram::start(&args.command, Some(token), Some(deadline(held, args.ttl)), signals).await?;
+    let mut program =
+        ChildProgram::start(&args.command, Some(token), Some(deadline(held, args.ttl)), signals)
+            .await?;
     let mut extensions = interval(args.ttl / EXTENSIONS);
     extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lost = pin!(held.lost());
@@ -311,5 +333,8 @@ fn deadline(held: &Permit, ttl: Duration) -> Deadline {
     // The clock is read first, so a pause between the two readings only makes the deadline earlier.
     let now = BootInstant::now();
     let left = held.remaining();
-    Deadline { terminate_at: now.plus(left.saturating_sub(ttl / STOP_SHARE)), kill_at: now.plus(left) }
+    Deadline {
+        terminate_at: now.plus(left.saturating_sub(ttl / STOP_SHARE)),
+        kill_at: now.plus(left),
+    }
 }

@@ -37,7 +37,8 @@ const STATE_CHANGES: &str = "quorate_server::node::monitor";
 
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
 pub fn start(node: Option<LogFormat>) {
-    let wanted = |usual| EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
+    let wanted =
+        |usual| EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
     let lines = fmt::layer().with_writer(|| &STDERR).with_ansi(false);
     let Some(format) = node else {
         return tracing_subscriber::registry().with(lines.with_filter(wanted(WARNINGS))).init();
@@ -47,7 +48,9 @@ pub fn start(node: Option<LogFormat>) {
         LogFormat::Text => lines.boxed(),
     };
     let (repeats, held) = Repeats::new();
-    tracing_subscriber::registry().with(lines.with_filter(wanted(EVENTS).and(repeats.clone()))).init();
+    tracing_subscriber::registry()
+        .with(lines.with_filter(wanted(EVENTS).and(repeats.clone())))
+        .init();
     thread::spawn(move || repeats.summarise(&held));
 }
 
@@ -98,7 +101,8 @@ impl Repeats {
     /// Decides whether a line is to be logged.
     fn passes(&self, cause: Cause, level: Level, now: Instant) -> bool {
         let mut recent = self.recent();
-        let is_old = |recent: &Recent| recent.held_back == 0 && now - recent.logged >= REPEAT_PERIOD;
+        let is_old =
+            |recent: &Recent| recent.held_back == 0 && now - recent.logged >= REPEAT_PERIOD;
         if recent.len() >= CAUSES_MAX {
             recent.retain(|_, recent| !is_old(recent));
         }
@@ -127,7 +131,8 @@ impl Repeats {
 
     /// Returns what was held back, the latest last; from now on it may be logged again.
     fn take(&self) -> Vec<(Cause, Recent)> {
-        let mut taken = self.recent().extract_if(|_, recent| recent.held_back > 0).collect::<Vec<_>>();
+        let mut taken =
+            self.recent().extract_if(|_, recent| recent.held_back > 0).collect::<Vec<_>>();
         taken.sort_by_key(|(_, recent)| recent.latest);
         taken
     }
@@ -139,8 +144,12 @@ impl Repeats {
             for (Cause { text, peer }, Recent { level, held_back: times, .. }) in self.take() {
                 let peer = (!peer.is_empty()).then_some(peer);
                 match level {
-                    Level::ERROR => error!(target: SUMMARY, times, peer, "repeated in the last minute: {text}"),
-                    Level::WARN => warn!(target: SUMMARY, times, peer, "repeated in the last minute: {text}"),
+                    Level::ERROR => {
+                        error!(target: SUMMARY, times, peer, "repeated in the last minute: {text}")
+                    }
+                    Level::WARN => {
+                        warn!(target: SUMMARY, times, peer, "repeated in the last minute: {text}")
+                    }
                     _ => info!(target: SUMMARY, times, peer, "repeated in the last minute: {text}"),
                 }
             }
@@ -186,7 +195,10 @@ mod tests {
         assert!(!passes("refused", "2", 60));
         let taken = repeats.take();
         assert_eq!(
-            taken.iter().map(|(cause, recent)| (cause.peer.as_str(), recent.held_back)).collect::<Vec<_>>(),
+            taken
+                .iter()
+                .map(|(cause, recent)| (cause.peer.as_str(), recent.held_back))
+                .collect::<Vec<_>>(),
             [("2", 3)]
         );
         assert!(passes("refused", "2", 61));
@@ -197,7 +209,11 @@ mod tests {
         let (repeats, _held) = Repeats::new();
         let now = Instant::now();
         for at in 0..3 * CAUSES_MAX {
-            assert!(repeats.passes(Cause { text: at.to_string(), peer: String::new() }, Level::INFO, now));
+            assert!(repeats.passes(
+                Cause { text: at.to_string(), peer: String::new() },
+                Level::INFO,
+                now
+            ));
         }
         assert_eq!(repeats.recent().len(), CAUSES_MAX);
     }

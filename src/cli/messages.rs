@@ -60,8 +60,11 @@ impl MessageArgs {
         if self.text {
             return Ok(to_raw_value(&self.message)?);
         }
-        RawValue::from_string(self.message)
-            .map_err(|why| UsageError(format!("the message is not JSON ({why}): write texts in \"…\", or add --text")))
+        RawValue::from_string(self.message).map_err(|why| {
+            UsageError(format!(
+                "the message is not JSON ({why}): write texts in \"…\", or add --text"
+            ))
+        })
     }
 }
 
@@ -72,7 +75,9 @@ pub(super) fn send(args: SendArgs) -> anyhow::Result<Exit> {
     connect::run(parsed.map(|(message, client)| async move {
         Ok(match client.send(&name, &message).await {
             Ok(receivers) => print_sent(receivers, format),
-            Err(Error::Refused(refusal)) => print_refusal_in(client.mode(), &refusal, name.as_str(), format),
+            Err(Error::Refused(refusal)) => {
+                print_refusal_in(client.mode(), &refusal, name.as_str(), format)
+            }
             Err(error) => connect::report(&error),
         })
     }))
@@ -105,12 +110,14 @@ fn print_sent(receivers: u64, format: Format) -> Exit {
 pub(super) fn inbox(args: InboxArgs) -> anyhow::Result<Exit> {
     let InboxArgs { owner, count, connect } = args;
     let format = connect.format();
-    connect::run(reporting_client(&connect).and_then(|client| Ok(client.inbox(owner)?)).map(|inbox| async move {
-        tokio::select! {
-            exit = print_inbox(inbox, format, count) => Ok(exit),
-            () = super::serve::stop_signal() => Ok(Exit::Yes),
-        }
-    }))
+    connect::run(reporting_client(&connect).and_then(|client| Ok(client.inbox(owner)?)).map(
+        |inbox| async move {
+            tokio::select! {
+                exit = print_inbox(inbox, format, count) => Ok(exit),
+                () = super::serve::stop_signal() => Ok(Exit::Yes),
+            }
+        },
+    ))
 }
 
 async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Exit {
@@ -129,9 +136,13 @@ async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Ex
                 eprintln!("{}", describe_gap(*lost));
                 None
             }
-            (InboxUpdate::Gap { lost }, Format::Json) => Some(json(&InboxLine::Gap { lost: *lost })),
+            (InboxUpdate::Gap { lost }, Format::Json) => {
+                Some(json(&InboxLine::Gap { lost: *lost }))
+            }
             (InboxUpdate::Message(message), Format::Text) => Some(text(message)),
-            (InboxUpdate::Message(message), Format::Json) => Some(json(&InboxLine::Message(message_body(message)))),
+            (InboxUpdate::Message(message), Format::Json) => {
+                Some(json(&InboxLine::Message(message_body(message))))
+            }
             _ => continue,
         };
         let mut out = io::stdout().lock();
@@ -169,6 +180,8 @@ fn text(message: &InboxMessage) -> String {
 fn describe_gap(lost: Option<u64>) -> String {
     match lost {
         Some(lost) => format!("note: {lost} messages are missing here: this reader was too slow"),
-        None => "note: the connection was lost for a moment: messages may be missing here".to_owned(),
+        None => {
+            "note: the connection was lost for a moment: messages may be missing here".to_owned()
+        }
     }
 }

@@ -83,13 +83,19 @@ impl From<Exit> for ExitCode {
 
 /// Returns the text of `--version`.
 fn version() -> &'static str {
-    static TEXT: LazyLock<String> = LazyLock::new(|| format!("{RELEASE} (protocol {})", Versions::default()));
+    static TEXT: LazyLock<String> =
+        LazyLock::new(|| format!("{RELEASE} (protocol {})", Versions::default()));
     &TEXT
 }
 
 /// A replicated registry of names and groups: ap (gossip) or cp (Raft), by a flag.
 #[derive(Parser)]
-#[command(version = version(), max_term_width = 110, subcommand_required = true, arg_required_else_help = true)]
+#[command(
+    version = version(),
+    max_term_width = 110,
+    subcommand_required = true,
+    arg_required_else_help = true
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -150,10 +156,26 @@ enum Command {
 /// The groups in which `--help` lists the commands.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Names", &["register", "whereis", "unregister", "names", "conflicts", "lock"]),
-    ("Groups and messages", &["join", "leave", "members", "groups", "run", "send", "publish", "inbox"]),
+    (
+        "Groups and messages",
+        &["join", "leave", "members", "groups", "run", "send", "publish", "inbox"],
+    ),
     ("Leases and changes", &["lease", "watch", "batch"]),
     ("Local cluster", &["dev", "cut", "heal", "kill", "pause", "resume", "restart"]),
-    ("Servers", &["serve", "agent", "health", "cluster", "usage", "backup", "restore", "credential", "completions"]),
+    (
+        "Servers",
+        &[
+            "serve",
+            "agent",
+            "health",
+            "cluster",
+            "usage",
+            "backup",
+            "restore",
+            "credential",
+            "completions",
+        ],
+    ),
     #[cfg(feature = "referee")]
     ("Referee", &["compare", "check", "export", "clean"]),
 ];
@@ -164,12 +186,16 @@ fn command_line() -> clap::Command {
     let mut list = String::new();
     for (heading, commands) in GROUPS {
         list += &format!("\n{heading}:\n");
-        for command in cli.get_subcommands().filter(|command| commands.contains(&command.get_name())) {
+        for command in
+            cli.get_subcommands().filter(|command| commands.contains(&command.get_name()))
+        {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             list += &format!("  {:<12} {about}\n", command.get_name());
         }
     }
-    cli.help_template(format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}"))
+    cli.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}"
+    ))
 }
 
 /// Runs the command line of this process.
@@ -181,7 +207,8 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
         serve::ignore_sighup();
     }
-    let parsed = command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+    let parsed =
+        command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = match parsed {
         Ok(cli) => cli,
         Err(e) => {
@@ -280,7 +307,8 @@ mod tests {
     #[test]
     fn the_help_lists_every_command_once() {
         Cli::command().debug_assert();
-        let mut listed = GROUPS.iter().flat_map(|(_, commands)| commands.iter().copied()).collect::<Vec<_>>();
+        let mut listed =
+            GROUPS.iter().flat_map(|(_, commands)| commands.iter().copied()).collect::<Vec<_>>();
         let cli = Cli::command();
         let mut commands = cli.get_subcommands().map(clap::Command::get_name).collect::<Vec<_>>();
         listed.sort_unstable();

@@ -4,15 +4,15 @@ use std::io::Write;
 
 use comfy_table::{Table, presets};
 use quorate_api::{
-    Action, Answer, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query, Refusal, Reply,
-    lease, write,
+    Action, Answer, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
+    Refusal, Reply, lease, write,
 };
 
 use super::Exit;
 
 /// The note on what is read from an unsure node.
-pub(super) const UNSURE_NOTE: &str =
-    "note: entries may be missing: this node is unsure, as it is for 10 s after a start, and during and after a cut";
+pub(super) const UNSURE_NOTE: &str = "note: entries may be missing: this node is unsure, as it is \
+    for 10 s after a start, and during and after a cut";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -49,7 +49,9 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
         Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
             print_json(&lease::created(lease, *ttl_ms, *ttl_ms));
         }
-        Outcome::Refused(refusal) => return print_refusal(refusal, subject(action, refusal), Format::Json),
+        Outcome::Refused(refusal) => {
+            return print_refusal(refusal, subject(action, refusal), Format::Json);
+        }
     }
     Exit::Yes
 }
@@ -60,19 +62,25 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
             print(&format!("{}, token {}", describe(entry), entry.token));
             if let Some(hidden) = hides {
                 print(&format!(
-                    "{} may still have it at a node that is out of reach: if so, one of the two loses it after the heal",
+                    "{} may still have it at a node that is out of reach: if so, one of the two \
+                     loses it after the heal",
                     hidden.owner
                 ));
             }
         }
-        Outcome::Held { entry } => print(&format!("{} already, token {}", describe(entry), entry.token)),
+        Outcome::Held { entry } => {
+            print(&format!("{} already, token {}", describe(entry), entry.token))
+        }
         Outcome::LeaseCreated { lease, ttl_ms } => print(&format!("lease {lease}, {ttl_ms} ms")),
-        Outcome::LeaseHeld { lease, ttl_ms } => print(&format!("lease {lease} already, {ttl_ms} ms")),
+        Outcome::LeaseHeld { lease, ttl_ms } => {
+            print(&format!("lease {lease} already, {ttl_ms} ms"))
+        }
         Outcome::Ended(EndTime::Now) => print("ended"),
         Outcome::Ended(EndTime::Before) => print("ended before; nothing was done"),
         Outcome::Refused(refusal) => {
             let exit = print_refusal_in(mode, refusal, subject(action, refusal), Format::Text);
-            if let (Refusal::NameTaken { current }, Action::Register { name, owner, .. }) = (refusal, action)
+            if let (Refusal::NameTaken { current }, Action::Register { name, owner, .. }) =
+                (refusal, action)
                 && matches!(&current.holder, Holder::Owner(_, holder) if holder == owner)
             {
                 eprintln!("the lease differs: unregister {name} first, or add --takeover");
@@ -90,7 +98,9 @@ pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format)
         eprintln!("{UNSURE_NOTE}");
     }
     match (&reply.value, format) {
-        (Answer::Refused(refusal), _) => return print_refusal_in(mode, refusal, query_subject(query), format),
+        (Answer::Refused(refusal), _) => {
+            return print_refusal_in(mode, refusal, query_subject(query), format);
+        }
         (answer, Format::Json) => print_answer_json(query, answer, reply),
         (answer, Format::Text) => {
             match is_empty_list(answer) {
@@ -144,7 +154,8 @@ fn print_answer_text(answer: &Answer) {
             print_next(next.as_deref());
         }
         Answer::Groups { groups, next } => {
-            let rows = groups.iter().map(|group| vec![group.group.to_string(), group.count.to_string()]);
+            let rows =
+                groups.iter().map(|group| vec![group.group.to_string(), group.count.to_string()]);
             print_list(&["group", "members"], rows, next.as_deref());
         }
         Answer::Lease(status) => {
@@ -168,7 +179,11 @@ fn print_answer_text(answer: &Answer) {
 }
 
 /// Prints a page of a list as a table, and how to get the next page.
-pub(super) fn print_list(head: &[&str], rows: impl ExactSizeIterator<Item = Vec<String>>, next: Option<&str>) {
+pub(super) fn print_list(
+    head: &[&str],
+    rows: impl ExactSizeIterator<Item = Vec<String>>,
+    next: Option<&str>,
+) {
     print(&if rows.len() == 0 { "none".to_owned() } else { table(head, rows) });
     print_next(next);
 }
@@ -223,7 +238,12 @@ fn query_subject(query: &Query) -> &str {
 }
 
 /// Prints a refusal, and names the registry if something is missing there.
-pub(super) fn print_refusal_in(mode: Mode, refusal: &Refusal, subject: &str, format: Format) -> Exit {
+pub(super) fn print_refusal_in(
+    mode: Mode,
+    refusal: &Refusal,
+    subject: &str,
+    format: Format,
+) -> Exit {
     match refusal {
         Refusal::NotFound | Refusal::LeaseUnknown => {
             print_refusal(refusal, &format!("{subject} {}", which_registry(mode)), format)
@@ -240,11 +260,17 @@ pub(super) fn print_refusal(refusal: &Refusal, subject: &str, format: Format) ->
         (Format::Json, _) => print_json(&write::problem(&problem)),
         (Format::Text, Some(entry)) => {
             // The lease matters, because the same owner may have the name by another lease.
-            let lease = entry.lease.as_ref().map_or("no lease".to_owned(), |lease| format!("lease {lease}"));
+            let lease = entry
+                .lease
+                .as_ref()
+                .map_or("no lease".to_owned(), |lease| format!("lease {lease}"));
             let holder = entry.holder_text();
             let token = entry.token;
             let revision = &entry.revision;
-            eprintln!("refused, {}: {subject} is {holder}'s, token {token}, revision {revision}, {lease}", row.text);
+            eprintln!(
+                "refused, {}: {subject} is {holder}'s, token {token}, revision {revision}, {lease}",
+                row.text
+            );
         }
         (Format::Text, None) => eprintln!("{}: {subject}", row.text.replace('_', " ")),
     }
@@ -274,7 +300,8 @@ fn entry_table(entries: &[&Entry]) -> String {
             Holder::Member(group, member) => (group.to_string(), member.to_string()),
         };
         let since = write::time(entry.since).to_string();
-        let node = if entry.hidden { format!("{} (hidden)", entry.node) } else { entry.node.to_string() };
+        let node =
+            if entry.hidden { format!("{} (hidden)", entry.node) } else { entry.node.to_string() };
         vec![key, holder, entry.token.to_string(), node, since, entry.meta.as_str().to_owned()]
     });
     table(&head, rows)

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    Action, ConditionFields, Consistency, DeletePrefixBody, Group, LeaseId, Member, Meta, Mode, Name, NodeId, Owner,
-    PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, PrefixTarget, Query,
+    Action, ConditionFields, Consistency, DeletePrefixBody, Group, LeaseId, Member, Meta, Mode,
+    Name, NodeId, Owner, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, PrefixTarget, Query,
 };
 use quorate_client::{CallOptions, Client, Election};
 use quorate_server::number;
@@ -219,7 +219,11 @@ pub(super) struct PartArgs {
     #[arg(long)]
     pub after: Option<String>,
     /// At most this many
-    #[arg(long, default_value_t = PAGE_LIMIT_DEFAULT, value_parser = number::<usize>(1..=PAGE_LIMIT_MAX as u64))]
+    #[arg(
+        long,
+        default_value_t = PAGE_LIMIT_DEFAULT,
+        value_parser = number::<usize>(1..=PAGE_LIMIT_MAX as u64)
+    )]
     pub limit: usize,
 }
 
@@ -257,10 +261,12 @@ pub(super) fn run(command: RegistryCommand) -> anyhow::Result<Exit> {
 
 async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exit {
     match command {
-        ParsedCommand::Command(action, options) => match client.with_options(options).execute(&action).await {
-            Ok(reply) => print_outcome(&action, &reply, format),
-            Err(error) => connect::report(&error),
-        },
+        ParsedCommand::Command(action, options) => {
+            match client.with_options(options).execute(&action).await {
+                Ok(reply) => print_outcome(&action, &reply, format),
+                Err(error) => connect::report(&error),
+            }
+        }
         ParsedCommand::KeepMeta(action, options) => {
             match keep_meta::execute(&client.with_options(options), &action).await {
                 Ok(reply) => print_outcome(&action, &reply, format),
@@ -284,11 +290,17 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
     }
 }
 
-fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result<ParsedCommand, UsageError> {
+fn parse(
+    connect: &Connect,
+    client: &Client,
+    command: RegistryCommand,
+) -> Result<ParsedCommand, UsageError> {
     let options = client.options();
     let token = |text: Option<String>| connect.token(text.as_deref());
     let write = |acks: AcksArg| match (connect.mode, acks.acks) {
-        (Mode::Cp, Some(_)) => Err(UsageError("--w is only for ap: a cp write always reaches a majority".to_owned())),
+        (Mode::Cp, Some(_)) => {
+            Err(UsageError("--w is only for ap: a cp write always reaches a majority".to_owned()))
+        }
         (_, acks) => Ok(CallOptions { acks, ..options.clone() }),
     };
     let read = |args: ConsistencyArgs| -> Result<CallOptions, UsageError> {
@@ -296,29 +308,69 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
             (_, None, None) => None,
             (Mode::Cp, Some("linearizable"), _) => Some(Consistency::Linearizable),
             (Mode::Cp, Some(_), _) => Some(Consistency::Stale),
-            (Mode::Cp, None, Some(_)) => return Err(UsageError("--r is only for ap: use --consistency".to_owned())),
-            (Mode::Ap, Some(_), _) => return Err(UsageError("--consistency is only for cp: use --r".to_owned())),
+            (Mode::Cp, None, Some(_)) => {
+                return Err(UsageError("--r is only for ap: use --consistency".to_owned()));
+            }
+            (Mode::Ap, Some(_), _) => {
+                return Err(UsageError("--consistency is only for cp: use --r".to_owned()));
+            }
             (Mode::Ap, None, Some(nodes)) => Some(Consistency::Quorum(nodes)),
         };
         Ok(CallOptions { consistency, ..options.clone() })
     };
-    let read_entries = |args: ConsistencyArgs, hidden: HiddenArg| match (connect.mode, hidden.include) {
-        (Mode::Cp, true) => Err(UsageError("--hidden is only for ap: cp hides nothing".to_owned())),
-        (_, include_hidden) => Ok(CallOptions { include_hidden, ..read(args)? }),
-    };
+    let read_entries =
+        |args: ConsistencyArgs, hidden: HiddenArg| match (connect.mode, hidden.include) {
+            (Mode::Cp, true) => {
+                Err(UsageError("--hidden is only for ap: cp hides nothing".to_owned()))
+            }
+            (_, include_hidden) => Ok(CallOptions { include_hidden, ..read(args)? }),
+        };
     Ok(match command {
-        RegistryCommand::Register { name, owner, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
+        RegistryCommand::Register {
+            name,
+            owner,
+            meta,
+            until: UntilArgs { ttl: Some(ttl), .. },
+            acks,
+            ..
+        } => {
             let meta = meta.unwrap_or_else(Meta::empty);
             let election =
-                Election::new(&reporting_client(connect)?.with_options(write(acks)?), name, owner)?.ttl(ttl).meta(meta);
+                Election::new(&reporting_client(connect)?.with_options(write(acks)?), name, owner)?
+                    .ttl(ttl)
+                    .meta(meta);
             ParsedCommand::Hold(Box::pin(hold_name(election, connect.format())))
         }
-        RegistryCommand::Join { group, member, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
+        RegistryCommand::Join {
+            group,
+            member,
+            meta,
+            until: UntilArgs { ttl: Some(ttl), .. },
+            acks,
+            ..
+        } => {
             let meta = meta.unwrap_or_else(Meta::empty);
-            let group = quorate_client::Group::new(&reporting_client(connect)?.with_options(write(acks)?), group)?;
-            ParsedCommand::Hold(Box::pin(hold_membership(group, member, meta, ttl, connect.format())))
+            let group = quorate_client::Group::new(
+                &reporting_client(connect)?.with_options(write(acks)?),
+                group,
+            )?;
+            ParsedCommand::Hold(Box::pin(hold_membership(
+                group,
+                member,
+                meta,
+                ttl,
+                connect.format(),
+            )))
         }
-        RegistryCommand::Register { name, owner, meta, until: UntilArgs { lease, .. }, condition, acks, .. } => {
+        RegistryCommand::Register {
+            name,
+            owner,
+            meta,
+            until: UntilArgs { lease, .. },
+            condition,
+            acks,
+            ..
+        } => {
             let fields = ConditionFields {
                 takeover: condition.takeover,
                 token: condition.token.as_deref(),
@@ -326,17 +378,30 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
                 if_none_match: condition.if_absent.then_some("*"),
             };
             let condition = fields.parse(connect.mode)?;
-            put_entry(meta, write(acks)?, |meta| Action::Register { name, owner, meta, lease, condition })
+            put_entry(meta, write(acks)?, |meta| Action::Register {
+                name,
+                owner,
+                meta,
+                lease,
+                condition,
+            })
         }
         RegistryCommand::Unregister { name: Some(name), token: text, acks, .. } => {
             ParsedCommand::Command(Action::Unregister { name, token: token(text)? }, write(acks)?)
         }
-        RegistryCommand::Join { group, member, meta, until: UntilArgs { lease, .. }, acks, .. } => {
-            put_entry(meta, write(acks)?, |meta| Action::Join { group, member, meta, lease })
-        }
-        RegistryCommand::Leave { group: Some(group), member: Some(member), token: text, acks, .. } => {
-            ParsedCommand::Command(Action::Leave { group, member, token: token(text)? }, write(acks)?)
-        }
+        RegistryCommand::Join {
+            group, member, meta, until: UntilArgs { lease, .. }, acks, ..
+        } => put_entry(meta, write(acks)?, |meta| Action::Join { group, member, meta, lease }),
+        RegistryCommand::Leave {
+            group: Some(group),
+            member: Some(member),
+            token: text,
+            acks,
+            ..
+        } => ParsedCommand::Command(
+            Action::Leave { group, member, token: token(text)? },
+            write(acks)?,
+        ),
         RegistryCommand::Unregister { many, acks, .. } => {
             ParsedCommand::DeletePrefix(many.request(PrefixTarget::Names)?, write(acks)?)
         }
@@ -344,13 +409,20 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
             ParsedCommand::DeletePrefix(many.request(PrefixTarget::Members)?, write(acks)?)
         }
         RegistryCommand::Whereis { name, token: text, consistency, hidden, .. } => {
-            ParsedCommand::Query(Query::Whereis { name, token: token(text)? }, read_entries(consistency, hidden)?)
+            ParsedCommand::Query(
+                Query::Whereis { name, token: token(text)? },
+                read_entries(consistency, hidden)?,
+            )
         }
-        RegistryCommand::Names { page, consistency, hidden, .. } => {
-            ParsedCommand::Query(Query::Names { page: page.into() }, read_entries(consistency, hidden)?)
-        }
+        RegistryCommand::Names { page, consistency, hidden, .. } => ParsedCommand::Query(
+            Query::Names { page: page.into() },
+            read_entries(consistency, hidden)?,
+        ),
         RegistryCommand::Members { group, node, page, consistency, hidden, .. } => {
-            ParsedCommand::Query(Query::Members { group, page: page.into(), node }, read_entries(consistency, hidden)?)
+            ParsedCommand::Query(
+                Query::Members { group, page: page.into(), node },
+                read_entries(consistency, hidden)?,
+            )
         }
         RegistryCommand::Groups { page, consistency, .. } => {
             ParsedCommand::Query(Query::Groups { page: page.into() }, read(consistency)?)
@@ -358,7 +430,11 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
     })
 }
 
-fn put_entry(meta: Option<Meta>, options: CallOptions, action: impl FnOnce(Meta) -> Action) -> ParsedCommand {
+fn put_entry(
+    meta: Option<Meta>,
+    options: CallOptions,
+    action: impl FnOnce(Meta) -> Action,
+) -> ParsedCommand {
     match meta {
         Some(meta) => ParsedCommand::Command(action(meta), options),
         None => ParsedCommand::KeepMeta(action(Meta::empty()), options),

@@ -28,8 +28,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exit codes: those of the command (128 + N if signal N ended it), 3 the guard process failed, 64 usage, \
-    126 the command cannot be run, 127 there is no such command."
+    after_help = "Exit codes: those of the command (128 + N if signal N ended it), 3 the guard \
+        process failed, 64 usage, 126 the command cannot be run, 127 there is no such command."
 )]
 pub struct RunArgs {
     /// The group to join
@@ -100,15 +100,18 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
                     }
                 }
                 left_at = &mut membership, if drained_at.is_none() => {
-                    drained_at = Some(left_at.map_or_else(Instant::now, |left_at| left_at + args.drain));
+                    drained_at =
+                        Some(left_at.map_or_else(Instant::now, |left_at| left_at + args.drain));
                     if held_back.is_some() && drained_at > Some(Instant::now()) {
                         STDERR.line(&format!(
-                            "quorate: draining {} for up to {:?}; a second signal stops the program now",
+                            "quorate: draining {} for up to {:?}; a second signal stops the \
+                             program now",
                             args.member, args.drain
                         ));
                     }
                 }
-                () = sleep_until(drained_at.unwrap_or_else(Instant::now)), if drained_at.and(held_back).is_some() => {
+                () = sleep_until(drained_at.unwrap_or_else(Instant::now)),
+                    if drained_at.and(held_back).is_some() => {
                     held_back.take().into_iter().for_each(|signal| program.signal(signal));
                 }
             }
@@ -122,13 +125,19 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
 impl RunArgs {
     /// Joins whenever the program is healthy, and leaves when it is not. Returns when it has left
     /// because of `stop`, with the time at which it last left the group, if it ever joined.
-    async fn keep_membership(&self, client: &Client, mut check: ProgramCheck, stop: &Notify) -> Option<Instant> {
+    async fn keep_membership(
+        &self,
+        client: &Client,
+        mut check: ProgramCheck,
+        stop: &Notify,
+    ) -> Option<Instant> {
         let Self { group, member, ttl, .. } = self;
         let joined = quorate_client::Group::new(client, group).expect("it was parsed");
         // One line for each trouble, however long it lasts.
         let mut is_reported = false;
-        let report_wait =
-            |why: &str| STDERR.line(&format!("quorate: {member} joins {group} once its check succeeds: {why}"));
+        let report_wait = |why: &str| {
+            STDERR.line(&format!("quorate: {member} joins {group} once its check succeeds: {why}"))
+        };
         let mut left_at = None;
         loop {
             tokio::select! {
@@ -143,7 +152,8 @@ impl RunArgs {
                     if !is_reported {
                         STDERR.line(&format!("quorate: {}", connect::explain_wait(&error)));
                         STDERR.line(&format!(
-                            "quorate: the program goes on, and {member} joins {group} as soon as it can"
+                            "quorate: the program goes on, and {member} joins {group} as soon as \
+                             it can"
                         ));
                         is_reported = true;
                     }
@@ -165,7 +175,8 @@ impl RunArgs {
             };
             if let Err(error) = held.leave().await {
                 STDERR.line(&format!(
-                    "quorate: {member} could not leave {group}, and is a member for up to {ttl:?}: {error}"
+                    "quorate: {member} could not leave {group}, and is a member for up to {ttl:?}: \
+                     {error}"
                 ));
             }
             left_at = Some(Instant::now());

@@ -27,19 +27,42 @@ pub(super) struct RunCheckArgs {
     #[arg(long, value_name = "URL", value_parser = parse_probe, group = "probe")]
     check: Option<HealthProbe>,
     /// Be in the group only while this shell command exits with 0
-    #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new(), group = "probe")]
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        value_parser = NonEmptyStringValueParser::new(),
+        group = "probe"
+    )]
     check_command: Option<String>,
     /// A header for an HTTP check (repeat for more)
     #[arg(long, value_name = "NAME: VALUE", value_parser = parse_header)]
     check_header: Vec<(String, String)>,
     /// The pause between two checks, and the timeout of each
-    #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "5s", requires = "probe")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = parse_period,
+        default_value = "5s",
+        requires = "probe"
+    )]
     check_period: Duration,
     /// Leave the group after this many consecutive failures
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = number::<u32>(1..=1_000), requires = "probe")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = number::<u32>(1..=1_000),
+        requires = "probe"
+    )]
     check_failures: u32,
     /// After leaving, join again after this many consecutive successes
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = number::<u32>(1..=1_000), requires = "probe")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = number::<u32>(1..=1_000),
+        requires = "probe"
+    )]
     check_successes: u32,
 }
 
@@ -63,11 +86,19 @@ impl ProgramCheck {
         match &mut network {
             Some(HealthProbe::Http(probe)) => probe.headers.clone_from(&args.check_header),
             _ if args.check_header.is_empty() => {}
-            _ => return Err(UsageError("--check-header needs --check with an http:// or https:// URL".to_owned())),
+            _ => {
+                return Err(UsageError(
+                    "--check-header needs --check with an http:// or https:// URL".to_owned(),
+                ));
+            }
         }
         let command = args.check_command.clone().map(|script| ProgramProbe::Command(shell, script));
         let failures = args.check_failures;
-        let thresholds = Thresholds { successes: args.check_successes, failures_before_warning: failures, failures };
+        let thresholds = Thresholds {
+            successes: args.check_successes,
+            failures_before_warning: failures,
+            failures,
+        };
         Ok(Self {
             probe: network.map(ProgramProbe::Network).or(command),
             period: args.check_period,
@@ -83,7 +114,10 @@ impl ProgramCheck {
         loop {
             let result = probe.run(self.period).await;
             self.is_starting &= result.is_err();
-            if !self.is_starting && self.tracker.record(status_of(&result)) == HealthStatus::Passing && result.is_ok() {
+            if !self.is_starting
+                && self.tracker.record(status_of(&result)) == HealthStatus::Passing
+                && result.is_ok()
+            {
                 return;
             }
             if let Err(why) = result
@@ -91,7 +125,8 @@ impl ProgramCheck {
             {
                 report(&why);
             }
-            sleep(if self.is_starting { self.period.min(STARTUP_PERIOD) } else { self.period }).await;
+            sleep(if self.is_starting { self.period.min(STARTUP_PERIOD) } else { self.period })
+                .await;
         }
     }
 
@@ -101,7 +136,9 @@ impl ProgramCheck {
         loop {
             sleep(self.period).await;
             let result = probe.run(self.period).await;
-            if let (HealthStatus::Critical, Err(why)) = (self.tracker.record(status_of(&result)), result) {
+            if let (HealthStatus::Critical, Err(why)) =
+                (self.tracker.record(status_of(&result)), result)
+            {
                 return why;
             }
         }
@@ -118,9 +155,13 @@ impl ProgramProbe {
             }
             Self::Command(shell, script) => match timeout(limit, shell.run(script)).await {
                 Ok(Ok(status)) if status.success() => Ok(()),
-                Ok(Ok(status)) => Err(format!("the check command failed ({status}); run it by hand to see why")),
+                Ok(Ok(status)) => {
+                    Err(format!("the check command failed ({status}); run it by hand to see why"))
+                }
                 Ok(Err(why)) => Err(format!("cannot run the check command: {why:#}")),
-                Err(_) => Err(format!("the check command was killed after {limit:?}, which is --check-period")),
+                Err(_) => Err(format!(
+                    "the check command was killed after {limit:?}, which is --check-period"
+                )),
             },
         }
     }
@@ -143,13 +184,17 @@ fn parse_probe(url: &str) -> Result<HealthProbe, &'static str> {
             redirects: Redirects::Pass,
         }),
     };
-    probe.validate().map_err(|_| "expected http://HOST:PORT/PATH, https://HOST:PORT/PATH or tcp://HOST:PORT")?;
+    probe
+        .validate()
+        .map_err(|_| "expected http://HOST:PORT/PATH, https://HOST:PORT/PATH or tcp://HOST:PORT")?;
     Ok(probe)
 }
 
 fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once(':') {
-        Some((name, value)) if HeaderName::try_from(name).is_ok() && HeaderValue::try_from(value).is_ok() => {
+        Some((name, value))
+            if HeaderName::try_from(name).is_ok() && HeaderValue::try_from(value).is_ok() =>
+        {
             Ok((name.to_owned(), value.trim().to_owned()))
         }
         _ => Err("expected a name, a colon and a value, such as 'Host: shop.example.com'"),
@@ -158,11 +203,16 @@ fn parse_header(text: &str) -> Result<(String, String), &'static str> {
 
 /// Parses a time from zero to one day.
 pub(super) fn parse_time(text: &str) -> Result<Duration, &'static str> {
-    let time = text.parse::<SignedDuration>().ok().or((text == "0").then_some(SignedDuration::ZERO));
-    let time = time.filter(|time| *time <= SignedDuration::from_hours(24)).and_then(|time| time.try_into().ok());
+    let time =
+        text.parse::<SignedDuration>().ok().or((text == "0").then_some(SignedDuration::ZERO));
+    let time = time
+        .filter(|time| *time <= SignedDuration::from_hours(24))
+        .and_then(|time| time.try_into().ok());
     time.ok_or("expected a time such as 500ms, 5s or 1m, up to 24h")
 }
 
 fn parse_period(text: &str) -> Result<Duration, &'static str> {
-    Some(parse_time(text)?).filter(|period| *period >= Duration::from_millis(10)).ok_or("expected at least 10ms")
+    Some(parse_time(text)?)
+        .filter(|period| *period >= Duration::from_millis(10))
+        .ok_or("expected at least 10ms")
 }

@@ -74,7 +74,9 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
             std::future::pending().await
         };
         let reporting = async {
-            let check = async || node.check_ready().await.map_or_else(Readiness::NotReady, |()| Readiness::Ready);
+            let check = async || {
+                node.check_ready().await.map_or_else(Readiness::NotReady, |()| Readiness::Ready)
+            };
             systemd::report_start(ready_timeout, check).await;
             std::future::pending().await
         };

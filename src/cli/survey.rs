@@ -15,12 +15,17 @@ const GRACE_DIVISOR: u32 = 5;
 const SPLIT_ADVICE: &str = "\
 Clients that use these endpoints can be granted the same name or lock once in each cluster.
 If an endpoint is listed by mistake, correct --endpoints or the DNS name.
-If the servers should form one cluster, inspect each with `quorate cluster --endpoints URL`, and choose the cluster to keep.
-Stop the other servers, and start them with an empty --data, and with the --seeds and --cluster-id of the cluster that you keep.
+If the servers should form one cluster, inspect each with `quorate cluster --endpoints URL`, and \
+    choose the cluster to keep.
+Stop the other servers, and start them with an empty --data, and with the --seeds and --cluster-id \
+    of the cluster that you keep.
 Their entries are not merged, so save what you need first.";
 
 /// Prints the status from the first endpoint that has one, unless [`ask_all`] fails.
-pub(super) fn run(connect: &Connect, print: impl FnOnce(&ClusterStatus, Format) -> Exit) -> anyhow::Result<Exit> {
+pub(super) fn run(
+    connect: &Connect,
+    print: impl FnOnce(&ClusterStatus, Format) -> Exit,
+) -> anyhow::Result<Exit> {
     connect::run(connect.client().map(|client| async move {
         Ok(match ask_all(&client).await {
             Ok(statuses) => print(&statuses[0], connect.format()),
@@ -45,9 +50,13 @@ pub(super) async fn ask_all(client: &Client) -> Result<Vec<ClusterStatus>, Exit>
         }
     }
 
-    let mut statuses = reports.iter().filter_map(|report| report.status.clone().ok()).collect::<Vec<_>>();
+    let mut statuses =
+        reports.iter().filter_map(|report| report.status.clone().ok()).collect::<Vec<_>>();
     if statuses.is_empty() && clusters.len() <= 1 {
-        let status = fallback.await.expect("the request does not panic").map_err(|error| connect::report(&error))?;
+        let status = fallback
+            .await
+            .expect("the request does not panic")
+            .map_err(|error| connect::report(&error))?;
         clusters.entry(status.cluster.clone()).or_default().push("an endpoint that responded late");
         statuses.push(status);
     } else {
@@ -74,7 +83,9 @@ fn print_unchecked(reports: &[ServerReport]) {
         let (None, Err(cause)) = (&report.cluster_id, &report.status) else { continue };
         // A name such as localhost often has an IPv6 address at which no server listens.
         let is_unused_address = matches!(cause, Cause::Unreachable(_))
-            && reports.iter().any(|other| other.endpoint == report.endpoint && other.cluster_id.is_some());
+            && reports
+                .iter()
+                .any(|other| other.endpoint == report.endpoint && other.cluster_id.is_some());
         if !is_unused_address {
             eprintln!("note: could not check the cluster id of {}: {cause}", report.server);
         }

@@ -29,7 +29,13 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct SystemdArgs {
     /// Under systemd: how long `systemctl start` and `restart` wait for this process to become
     /// ready before they fail. The process keeps running in either case
-    #[arg(long, env = "QUORATE_READY_TIMEOUT_MS", value_name = "MS", default_value_t = 10_000, value_parser = number::<u64>(1..=3_600_000))]
+    #[arg(
+        long,
+        env = "QUORATE_READY_TIMEOUT_MS",
+        value_name = "MS",
+        default_value_t = 10_000,
+        value_parser = number::<u64>(1..=3_600_000)
+    )]
     ready_timeout_ms: u64,
 }
 
@@ -68,7 +74,9 @@ pub(super) async fn report_start(timeout: Duration, check: impl AsyncFn() -> Rea
             Readiness::Ready => return notify("STATUS=Started successfully\nERRNO=0\nREADY=1"),
             Readiness::Unknown(why) => {
                 tracing::warn!("systemctl cannot wait for readiness, because {why}");
-                return notify(&format!("STATUS=Readiness is unknown, because {why}\nERRNO=0\nREADY=1"));
+                return notify(&format!(
+                    "STATUS=Readiness is unknown, because {why}\nERRNO=0\nREADY=1"
+                ));
             }
             Readiness::NotReady(why) => {
                 // The reason may quote a peer, and each line of a report is an instruction.
@@ -106,9 +114,11 @@ pub(super) fn check_variables(program: &clap::Command, command: &str) -> Result<
         if program.find_subcommand(command).is_some_and(|command| reads_variable(command, &name)) {
             continue;
         }
-        let advice = format!("correct or remove it (`quorate {command} --help` lists the settings)");
+        let advice =
+            format!("correct or remove it (`quorate {command} --help` lists the settings)");
         // At a server, the access token of clients is most likely a typo for the file's setting.
-        let is_likely_typo = name == "QUORATE_CREDENTIAL" && env::var_os("QUORATE_CREDENTIALS").is_none();
+        let is_likely_typo =
+            name == "QUORATE_CREDENTIAL" && env::var_os("QUORATE_CREDENTIALS").is_none();
         if is_likely_typo || !reads_variable(program, &name) {
             return Err(format!("{name} is not a setting of `quorate {command}`: {advice}"));
         }
@@ -120,7 +130,11 @@ pub(super) fn check_variables(program: &clap::Command, command: &str) -> Result<
 /// Returns whether a command or one of its subcommands reads an environment variable.
 fn reads_variable(command: &clap::Command, name: &str) -> bool {
     // These two have no flag, and every command that takes endpoints reads them.
-    let declared = if ["QUORATE_CREDENTIAL", PORT_VARIABLE].contains(&name) { "QUORATE_ENDPOINTS" } else { name };
+    let declared = if ["QUORATE_CREDENTIAL", PORT_VARIABLE].contains(&name) {
+        "QUORATE_ENDPOINTS"
+    } else {
+        name
+    };
     command.get_arguments().any(|argument| argument.get_env() == Some(OsStr::new(declared)))
         || command.get_subcommands().any(|command| reads_variable(command, name))
 }
@@ -136,7 +150,9 @@ fn notify(report: &str) {
 fn send(path: &OsStr, report: &str) -> io::Result<()> {
     let address = match path.as_bytes() {
         #[cfg(target_os = "linux")]
-        [b'@', name @ ..] => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,
+        [b'@', name @ ..] => {
+            <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?
+        }
         _ => SocketAddr::from_pathname(path)?,
     };
     let socket = UnixDatagram::unbound()?;

@@ -22,7 +22,12 @@ struct SlowRequests {
     #[command(flatten)]
     servers: Servers,
     /// Give up on a request after this many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 30_000, value_parser = number::<u64>(1..=30_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 30_000,
+        value_parser = number::<u64>(1..=30_000)
+    )]
     timeout_ms: u64,
 }
 
@@ -78,9 +83,16 @@ fn print_usage(usage: &UsageBody) {
 
     let clients = usage.connections.iter().map(|used| {
         let name = used.credential.as_deref().unwrap_or(ANONYMOUS);
-        vec![name.to_owned(), used.connections.to_string(), used.streams.to_string(), size(used.bytes)]
+        vec![
+            name.to_owned(),
+            used.connections.to_string(),
+            used.streams.to_string(),
+            size(used.bytes),
+        ]
     });
-    sections.push("clients of the server that has responded (choose another with --endpoints):".to_owned());
+    sections.push(
+        "clients of the server that has responded (choose another with --endpoints):".to_owned(),
+    );
     sections.push(table(&["credential", "connections", "streams", "size"], clients));
     if is_full {
         let advice = [
@@ -96,8 +108,9 @@ fn print_usage(usage: &UsageBody) {
 
 /// Returns a heading, and the tables by credential and by prefix unless they are empty.
 fn describe_registry(mode: Mode, usage: &RegistryUsage) -> Vec<String> {
-    let share =
-        |bytes: u64| (bytes * 100).checked_div(usage.limit_bytes).map_or("-".to_owned(), |it| format!("{it} %"));
+    let share = |bytes: u64| {
+        (bytes * 100).checked_div(usage.limit_bytes).map_or("-".to_owned(), |it| format!("{it} %"))
+    };
     let used = size(usage.used_bytes);
     let limit = size(usage.limit_bytes);
     let mut heading = format!("{mode}: {used} of {limit} ({})", share(usage.used_bytes));
@@ -107,11 +120,16 @@ fn describe_registry(mode: Mode, usage: &RegistryUsage) -> Vec<String> {
     let mut sections = vec![heading];
 
     if usage.used_bytes > 0 {
-        let row = |name: &str, leases: String, bytes| vec![name.to_owned(), leases, size(bytes), share(bytes)];
-        let leased = usage
-            .credentials
-            .iter()
-            .map(|used| row(used.credential.as_deref().unwrap_or(ANONYMOUS), used.leases.to_string(), used.bytes));
+        let row = |name: &str, leases: String, bytes| {
+            vec![name.to_owned(), leases, size(bytes), share(bytes)]
+        };
+        let leased = usage.credentials.iter().map(|used| {
+            row(
+                used.credential.as_deref().unwrap_or(ANONYMOUS),
+                used.leases.to_string(),
+                used.bytes,
+            )
+        });
         let unleased = row("(no lease)", "-".to_owned(), usage.unleased_bytes);
         sections.push(table(&["credential", "leases", "size", "share"], leased.chain([unleased])));
     }
@@ -136,7 +154,10 @@ pub(super) fn revoke_all(args: RevokeAllArgs) -> anyhow::Result<Exit> {
         let mut revoked = 0;
         let mut failures = Vec::new();
         // `ap` comes first, because it needs no quorum.
-        for mode in [Mode::Ap, Mode::Cp].into_iter().filter(|mode| args.mode.is_none_or(|only| only == *mode)) {
+        for mode in [Mode::Ap, Mode::Cp]
+            .into_iter()
+            .filter(|mode| args.mode.is_none_or(|only| only == *mode))
+        {
             let (count, failure) = revoke_in(&client, mode, &args.credential).await;
             revoked += count;
             failures.extend(failure);
@@ -160,17 +181,22 @@ pub(super) fn revoke_all(args: RevokeAllArgs) -> anyhow::Result<Exit> {
 }
 
 /// Revokes all pages of one registry. Returns the number of leases, and the failure if any.
-async fn revoke_in(client: &Client, mode: Mode, credential: &CredentialName) -> (u64, Option<Exit>) {
+async fn revoke_in(
+    client: &Client,
+    mode: Mode,
+    credential: &CredentialName,
+) -> (u64, Option<Exit>) {
     let mut revoked = 0;
     let mut after: Option<String> = None;
     loop {
-        let page = match client.call(Call::revoke_leases_of(mode, credential, after.as_deref())).await {
-            Ok(page) => page,
-            Err(error) => {
-                print(&format!("{mode}: failed after {revoked} leases of {credential}"));
-                return (revoked, Some(report(&error)));
-            }
-        };
+        let page =
+            match client.call(Call::revoke_leases_of(mode, credential, after.as_deref())).await {
+                Ok(page) => page,
+                Err(error) => {
+                    print(&format!("{mode}: failed after {revoked} leases of {credential}"));
+                    return (revoked, Some(report(&error)));
+                }
+            };
         revoked += page.revoked;
         if page.next.is_none() {
             print(&format!("{mode}: revoked {revoked} leases of {credential}"));

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use clap::Args;
 use quorate_api::{
-    Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Mode, Name, Position, Revision, WatchEvent, event,
+    Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Mode, Name, Position, Revision,
+    WatchEvent, event,
 };
 use quorate_client::{Cause, Error, Watch, WatchError, WatchUpdate};
 use quorate_server::number;
@@ -66,7 +67,12 @@ fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
     let after = args.after.map(|text| Position::parse(args.connect.mode, &text)).transpose()?;
     let names = args.names;
     let name_prefixes = args.name_prefixes;
-    let watch = client.watch(Filter { names, name_prefixes, groups: args.groups, group_prefixes: args.group_prefixes });
+    let watch = client.watch(Filter {
+        names,
+        name_prefixes,
+        groups: args.groups,
+        group_prefixes: args.group_prefixes,
+    });
     Ok(match after {
         Some(after) => watch.after(after),
         // In `ap` only the state shows what has changed between one server and the next.
@@ -75,7 +81,12 @@ fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
     })
 }
 
-async fn print_updates(mut watch: Watch, format: Format, count: Option<u64>, initial: bool) -> Exit {
+async fn print_updates(
+    mut watch: Watch,
+    format: Format,
+    count: Option<u64>,
+    initial: bool,
+) -> Exit {
     let mut printed = 0;
     let mut has_state = false;
     loop {
@@ -90,7 +101,9 @@ async fn print_updates(mut watch: Watch, format: Format, count: Option<u64>, ini
             Ok(WatchUpdate::State(_)) if !initial => continue,
             Ok(WatchUpdate::Synced) if !initial => WatchUpdate::Progress { quorum: None },
             Ok(update) => update,
-            Err(WatchError::Rejected(causes)) => return connect::report(&Error::Unanswered(causes)),
+            Err(WatchError::Rejected(causes)) => {
+                return connect::report(&Error::Unanswered(causes));
+            }
             Err(error) => {
                 eprintln!("quorate: {error}; watch with --initial");
                 return Exit::No;
@@ -143,19 +156,29 @@ fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> 
     };
     let data = String::from_utf8(event::data(&watch_event, position)).expect("JSON is UTF-8");
     let data = RawValue::from_string(data).expect("what was written as JSON is JSON");
-    let line = Line { event: event::event_name(&watch_event), position: position.map(Position::to_string), data };
+    let line = Line {
+        event: event::event_name(&watch_event),
+        position: position.map(Position::to_string),
+        data,
+    };
     vec![serde_json::to_string(&line).expect("a line of texts is JSON")]
 }
 
 /// Returns a line for each change. Notes go to standard error.
 fn text_lines(update: &WatchUpdate) -> Vec<String> {
     match update {
-        WatchUpdate::State(entries) => entries.iter().map(|entry| line(&entry.revision, "exists", entry, "")).collect(),
-        WatchUpdate::Change(changes) => changes.changes.iter().map(|change| change_line(changes, change)).collect(),
+        WatchUpdate::State(entries) => {
+            entries.iter().map(|entry| line(&entry.revision, "exists", entry, "")).collect()
+        }
+        WatchUpdate::Change(changes) => {
+            changes.changes.iter().map(|change| change_line(changes, change)).collect()
+        }
         WatchUpdate::Stalled => note("note: this server has no leader; another one is tried"),
         WatchUpdate::Unsure => note(UNSURE_NOTE),
         WatchUpdate::Sure => note("note: the watch has a node that is sure now"),
-        WatchUpdate::Resync => note("note: changes were missed; what was printed before may be out of date"),
+        WatchUpdate::Resync => {
+            note("note: changes were missed; what was printed before may be out of date")
+        }
         WatchUpdate::Interrupted(cause) => note(&interruption(cause)),
         _ => Vec::new(),
     }
@@ -170,13 +193,20 @@ fn change_line(changes: &ChangeSet, change: &Change) -> String {
     let revision = &changes.revision;
     match change {
         Change::Registered { entry, previous } => {
-            let from = previous.as_ref().map(|previous| format!("  from {}", previous.holder_text()));
+            let from =
+                previous.as_ref().map(|previous| format!("  from {}", previous.holder_text()));
             line(revision, "registered", entry, &from.unwrap_or_default())
         }
-        Change::Updated { entry, .. } => line(revision, "updated", entry, &format!("  {}", entry.meta.as_str())),
-        Change::Ended { entry, reason } => line(revision, "ended", entry, &format!("  {}", describe(reason))),
+        Change::Updated { entry, .. } => {
+            line(revision, "updated", entry, &format!("  {}", entry.meta.as_str()))
+        }
+        Change::Ended { entry, reason } => {
+            line(revision, "ended", entry, &format!("  {}", describe(reason)))
+        }
         Change::Joined { entry } => line(revision, "joined", entry, ""),
-        Change::Left { entry, reason } => line(revision, "left", entry, &format!("  {}", describe(reason))),
+        Change::Left { entry, reason } => {
+            line(revision, "left", entry, &format!("  {}", describe(reason)))
+        }
         Change::LeaseExpired { lease } => format!("{revision}  lease_expired  {lease}"),
         Change::Conflict { record } => format!(
             "{revision}  conflict  {}  {} lost to {}  record {}",

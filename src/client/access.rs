@@ -8,11 +8,17 @@ use std::sync::Arc;
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use tokio_rustls::rustls::client::WantsClientCert;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature,
+};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::{
+    ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 
 use super::addresses::Host;
 use super::error::{BoxedError, IoError};
@@ -38,7 +44,8 @@ impl AccessToken {
         if token.is_empty() || !token.bytes().all(|b| b.is_ascii_graphic()) {
             return Err(AccessError::Token);
         }
-        let mut value = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| AccessError::Token)?;
+        let mut value =
+            HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| AccessError::Token)?;
         // Keeps the token out of debug output.
         value.set_sensitive(true);
         Ok(Self(Some(value)))
@@ -110,7 +117,11 @@ impl Access {
 
     /// Trusts servers whose certificates go back to one of these roots (PEM). `identity` is shown
     /// to servers that require a client certificate.
-    pub fn tls(mut self, roots: &[u8], identity: Option<TlsIdentity<'_>>) -> Result<Self, AccessError> {
+    pub fn tls(
+        mut self,
+        roots: &[u8],
+        identity: Option<TlsIdentity<'_>>,
+    ) -> Result<Self, AccessError> {
         let mut store = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(roots) {
             store.add(root.map_err(bad_roots)?).map_err(bad_roots)?;
@@ -144,8 +155,12 @@ fn with_identity(
     builder: ConfigBuilder<ClientConfig, WantsClientCert>,
     identity: Option<TlsIdentity<'_>>,
 ) -> Result<ClientConfig, AccessError> {
-    let Some(TlsIdentity { certificate, key }) = identity else { return Ok(builder.with_no_client_auth()) };
-    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>().map_err(bad_identity)?;
+    let Some(TlsIdentity { certificate, key }) = identity else {
+        return Ok(builder.with_no_client_auth());
+    };
+    let chain = CertificateDer::pem_slice_iter(certificate)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(bad_identity)?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(bad_identity)?;
     builder.with_client_auth_cert(chain, key).map_err(bad_identity)
 }
@@ -191,7 +206,12 @@ impl ServerCertVerifier for AnyServer {
 
 impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Access {{ credential: {}, tls: {} }}", self.credential.0.is_some(), self.tls.is_some())
+        write!(
+            f,
+            "Access {{ credential: {}, tls: {} }}",
+            self.credential.0.is_some(),
+            self.tls.is_some()
+        )
     }
 }
 
@@ -257,7 +277,8 @@ impl Endpoint {
         let (tls, port) = match scheme {
             "http" => (None, 80),
             "https" => {
-                let config = access.tls.clone().ok_or_else(|| UrlError::NoRoots { url: url.to_owned() })?;
+                let config =
+                    access.tls.clone().ok_or_else(|| UrlError::NoRoots { url: url.to_owned() })?;
                 // An IPv6 address has brackets in a URL, but not in a certificate.
                 let name = authority.host().trim_matches(['[', ']']).to_owned();
                 let name = ServerName::try_from(name).map_err(|_| bad())?;
@@ -267,7 +288,11 @@ impl Endpoint {
         };
         Ok(Self {
             url: format!("{scheme}://{authority}"),
-            host: Host::new(&format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(port))),
+            host: Host::new(&format!(
+                "{}:{}",
+                authority.host(),
+                authority.port_u16().unwrap_or(port)
+            )),
             address: None,
             authority: HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?,
             tls,
@@ -299,7 +324,11 @@ mod tests {
     #[test]
     fn invalid_tokens_and_roots_are_refused() {
         for token in ["", "a b", "a\n", "ä"] {
-            assert_eq!(Access::default().credential(token).err(), Some(AccessError::Token), "{token:?}");
+            assert_eq!(
+                Access::default().credential(token).err(),
+                Some(AccessError::Token),
+                "{token:?}"
+            );
         }
         for roots in ["", "-----BEGIN CERTIFICATE-----\n!!\n-----END CERTIFICATE-----\n"] {
             assert!(Access::default().tls(roots.as_bytes(), None).is_err(), "{roots:?}");
@@ -314,14 +343,33 @@ mod tests {
 
     #[test]
     fn only_urls_of_servers_are_parsed() {
-        let known =
-            [("http://a:7401", "a:7401"), ("http://[::1]:1/", "[::1]:1"), ("http://a", "a:80"), ("a:7401", "a:7401")];
+        let known = [
+            ("http://a:7401", "a:7401"),
+            ("http://[::1]:1/", "[::1]:1"),
+            ("http://a", "a:80"),
+            ("a:7401", "a:7401"),
+        ];
         for (url, host) in known {
             assert_eq!(&*Endpoint::parse(url, &Access::default()).unwrap().host.name, host);
         }
-        for url in ["here", "a:7401/v1", "ftp://a", "http://u:p@a", "http://a/v1", "http://a?x=1", "http://a:x", ""] {
-            assert!(matches!(Endpoint::parse(url, &Access::default()), Err(UrlError::Malformed { .. })), "{url:?}");
+        for url in [
+            "here",
+            "a:7401/v1",
+            "ftp://a",
+            "http://u:p@a",
+            "http://a/v1",
+            "http://a?x=1",
+            "http://a:x",
+            "",
+        ] {
+            assert!(
+                matches!(Endpoint::parse(url, &Access::default()), Err(UrlError::Malformed { .. })),
+                "{url:?}"
+            );
         }
-        assert!(matches!(Endpoint::parse("https://a", &Access::default()), Err(UrlError::NoRoots { .. })));
+        assert!(matches!(
+            Endpoint::parse("https://a", &Access::default()),
+            Err(UrlError::NoRoots { .. })
+        ));
     }
 }

@@ -45,8 +45,12 @@ struct Lookup {
 
 impl Host {
     pub fn new(name: &str) -> Self {
-        let found = name.parse().map(|address: SocketAddr| Arc::from([address])).map_err(IoError::other);
-        Self { name: name.into(), lookup: watch::Sender::new(Lookup { found, began: None, is_running: false }) }
+        let found =
+            name.parse().map(|address: SocketAddr| Arc::from([address])).map_err(IoError::other);
+        Self {
+            name: name.into(),
+            lookup: watch::Sender::new(Lookup { found, began: None, is_running: false }),
+        }
     }
 
     /// Returns the addresses that are known, without a lookup.
@@ -67,7 +71,8 @@ impl Host {
             lookup.began.filter(|_| lookup.is_running).map(|began| (began, lookup.found.is_ok()))
         };
         if let Some((began, has_addresses)) = running {
-            let ended = async { drop(self.lookup.subscribe().wait_for(|lookup| !lookup.is_running).await) };
+            let ended =
+                async { drop(self.lookup.subscribe().wait_for(|lookup| !lookup.is_running).await) };
             match has_addresses {
                 true => timeout_at(began + REFRESH_TIMEOUT, ended).await.unwrap_or_default(),
                 false => ended.await,
@@ -83,7 +88,8 @@ impl Host {
 
     fn refresh(&self, age_max: Duration) {
         let is_due = |lookup: &mut Lookup| {
-            let is_old = lookup.began.map_or(lookup.found.is_err(), |began| began.elapsed() >= age_max);
+            let is_old =
+                lookup.began.map_or(lookup.found.is_err(), |began| began.elapsed() >= age_max);
             let is_due = is_old && !lookup.is_running;
             if is_due {
                 lookup.began = Some(Instant::now());
@@ -97,7 +103,8 @@ impl Host {
         // Not a blocking task of the runtime, whose end would wait for the resolver.
         let host = self.clone();
         let look_up = move || host.end_lookup(host.name.to_socket_addrs().map(Iterator::collect));
-        if let Err(error) = thread::Builder::new().name("quorate-lookup".to_owned()).spawn(look_up) {
+        if let Err(error) = thread::Builder::new().name("quorate-lookup".to_owned()).spawn(look_up)
+        {
             self.end_lookup(Err(error));
         }
     }
@@ -119,11 +126,13 @@ impl Host {
 /// Puts the known addresses first, in their order. New ones alternate between the families, since
 /// often all addresses of one family fail.
 fn in_order(found: Vec<SocketAddr>, known: &[SocketAddr]) -> Vec<SocketAddr> {
-    let mut ordered = known.iter().copied().filter(|address| found.contains(address)).collect::<Vec<_>>();
+    let mut ordered =
+        known.iter().copied().filter(|address| found.contains(address)).collect::<Vec<_>>();
     loop {
         let mut new = found.iter().filter(|address| !ordered.contains(address));
-        let is_other_family =
-            |address: &&SocketAddr| ordered.last().is_none_or(|last| last.is_ipv4() != address.is_ipv4());
+        let is_other_family = |address: &&SocketAddr| {
+            ordered.last().is_none_or(|last| last.is_ipv4() != address.is_ipv4())
+        };
         match new.clone().find(is_other_family).or_else(|| new.next()).copied() {
             Some(next) => ordered.push(next),
             None => return ordered,
@@ -163,7 +172,8 @@ mod tests {
 
     #[test]
     fn known_addresses_keep_their_order_and_new_ones_alternate_between_the_families() {
-        let [a, b, x, y] = ["10.0.0.1:1", "10.0.0.2:1", "[::1]:1", "[::2]:1"].map(|text| text.parse().unwrap());
+        let [a, b, x, y] =
+            ["10.0.0.1:1", "10.0.0.2:1", "[::1]:1", "[::2]:1"].map(|text| text.parse().unwrap());
         assert_eq!(in_order(vec![x, y, a, b, a], &[]), [x, a, y, b]);
         assert_eq!(in_order(vec![y, b, a], &[x, a, y]), [a, y, b]);
     }

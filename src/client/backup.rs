@@ -37,7 +37,8 @@ impl Client {
         self.ask_servers(Resend::Always, |caller, options| async move {
             // The long timeout is for a large table, and not for a server that is frozen.
             caller.get("/livez", options.timeout.min(PROBE_TIMEOUT)).await?;
-            let prepared = request::plain(Method::GET, "/v1/cluster/backup?", None::<&()>, options.timeout);
+            let prepared =
+                request::plain(Method::GET, "/v1/cluster/backup?", None::<&()>, options.timeout);
             match caller.stream(prepared, options.timeout).await? {
                 ResponseStart::Stream(body) => Ok(Download { body }),
                 ResponseStart::Whole(whole) => Err(response::failure(Mode::Cp, &whole)),

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_api::{
-    Action, Condition, ConflictRecord, Entry, Holder, KeepAliveReply, LeaseId, RecordId, Token, TokenDigest,
+    Action, Condition, ConflictRecord, Entry, Holder, KeepAliveReply, LeaseId, RecordId, Token,
+    TokenDigest,
 };
 use tokio::sync::watch;
 
@@ -131,7 +132,12 @@ impl Bindings {
 
     /// Returns the present lease and the former ones, each once.
     pub fn with_former(&self, present: &LeaseId) -> Vec<LeaseId> {
-        self.former_leases.iter().filter(|former| *former != present).chain([present]).cloned().collect()
+        self.former_leases
+            .iter()
+            .filter(|former| *former != present)
+            .chain([present])
+            .cloned()
+            .collect()
     }
 
     /// Returns whether a listed membership is that of a twin that has joined after this client.
@@ -140,13 +146,20 @@ impl Bindings {
     /// token is that of a predecessor, which is dead or will wait in its turn. In `cp` a twin has
     /// the token that this client had.
     pub fn is_later_twin(&self, listed: &Entry, present: &LeaseId) -> bool {
-        let is_own = listed.lease.as_ref().is_some_and(|lease| lease == present || self.is_former(lease));
-        let last_token = self.entries.get(&listed.holder).map(|binding| binding.state.borrow().token);
+        let is_own =
+            listed.lease.as_ref().is_some_and(|lease| lease == present || self.is_former(lease));
+        let last_token =
+            self.entries.get(&listed.holder).map(|binding| binding.state.borrow().token);
         !is_own && last_token.is_none_or(|last| listed.token >= last)
     }
 
     /// Adds an entry that a command has bound to a lease. Returns its state, from now on.
-    pub fn bind(&mut self, entry: &Entry, action: Action, lease: &LeaseId) -> watch::Receiver<EntryState> {
+    pub fn bind(
+        &mut self,
+        entry: &Entry,
+        action: Action,
+        lease: &LeaseId,
+    ) -> watch::Receiver<EntryState> {
         // Without its condition, because a repeated takeover could rob a later owner.
         let action = action.with_condition(Condition::Free);
         let known = self.entries.remove(&entry.holder).map(|binding| binding.state);
@@ -165,7 +178,9 @@ impl Bindings {
         match self.set(&entry.holder, status.clone(), Some(entry.token)) {
             // The owner has released the entry while the call was under way.
             None => _ = self.strays.insert(entry.token, entry.holder),
-            Some(_) if status == EntryStatus::Held => self.events.push(ClientEvent::Restored(Box::new(entry))),
+            Some(_) if status == EntryStatus::Held => {
+                self.events.push(ClientEvent::Restored(Box::new(entry)))
+            }
             Some(_) => {}
         }
     }
@@ -216,7 +231,8 @@ impl Bindings {
     /// That grant may not have ended. After a heal it could win against the new owner, and then
     /// both would stop. It is spared if the owner is the same, as its token would end both grants.
     pub fn abandoned_grant(&self, name: &Holder, current: &Entry) -> Option<Token> {
-        (self.missing.contains(name) && current.holder != *name).then(|| self.entries[name].state.borrow().token)
+        (self.missing.contains(name) && current.holder != *name)
+            .then(|| self.entries[name].state.borrow().token)
     }
 
     /// Takes the other owner that a server has shown when a missing name was registered again.
@@ -231,7 +247,9 @@ impl Bindings {
     /// Notes that another lease has a missing membership.
     pub fn leave_to_twin(&mut self, member: &Holder) {
         if self.missing.contains(member)
-            && self.set(member, EntryStatus::Twin, None).is_some_and(|before| before.status != EntryStatus::Twin)
+            && self
+                .set(member, EntryStatus::Twin, None)
+                .is_some_and(|before| before.status != EntryStatus::Twin)
         {
             self.events.push(ClientEvent::Twin(member.clone()));
         }
@@ -291,7 +309,12 @@ impl Bindings {
 
     /// Changes the status of an entry, if it is bound, and its token, if there is a new grant.
     /// Returns the state before.
-    fn set(&mut self, holder: &Holder, status: EntryStatus, token: Option<Token>) -> Option<EntryState> {
+    fn set(
+        &mut self,
+        holder: &Holder,
+        status: EntryStatus,
+        token: Option<Token>,
+    ) -> Option<EntryState> {
         let sender = &self.entries.get(holder)?.state;
         let before = sender.borrow().clone();
         let state = EntryState { status, token: token.unwrap_or(before.token) };

@@ -7,10 +7,11 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, Answer, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody, CredentialName,
-    DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody, MessageBody, Mode,
-    NameSelection, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId, Refusal, RemovedBody, Reply,
-    RevokedLeasesBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
+    AcknowledgedBody, Action, Answer, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody,
+    CredentialName, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
+    MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query, ReadyBody, Recipient,
+    RecordId, Refusal, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody,
+    UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -49,11 +50,15 @@ pub struct Call<'a, T, E> {
 
 impl<T, E> std::fmt::Debug for Call<'_, T, E> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Call").field("resend", &self.resend).field("target", &self.target).finish_non_exhaustive()
+        f.debug_struct("Call")
+            .field("resend", &self.resend)
+            .field("target", &self.target)
+            .finish_non_exhaustive()
     }
 }
 
-type MakeRequest<'a, E> = Box<dyn Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a>;
+type MakeRequest<'a, E> =
+    Box<dyn Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a>;
 type ReadResponse<'a, T, E> = Box<dyn Fn(&Response) -> Result<T, E> + Send + Sync + 'a>;
 
 /// When a call may be sent again after an attempt failed.
@@ -90,7 +95,13 @@ impl<'a, T, E> Call<'a, T, E> {
         request: impl Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a,
         read: impl Fn(&Response) -> Result<T, E> + Send + Sync + 'a,
     ) -> Self {
-        Self { request: Box::new(request), read: Box::new(read), resend, target: Target::AnyNode, token: None }
+        Self {
+            request: Box::new(request),
+            read: Box::new(read),
+            resend,
+            target: Target::AnyNode,
+            token: None,
+        }
     }
 
     /// Sends the call with somebody else's token, or with none, and never with the client's own.
@@ -129,23 +140,46 @@ impl<'a> Call<'a, (), ()> {
             request::push_acks(&mut prepared.path, mode, options);
             Ok(prepared)
         };
-        Call::new(Resend::if_safe(actions.iter().all(Action::retry_is_safe)), request, move |response| {
-            let reply = response::result(mode, response, |body| batch::read_results(mode, actions, body))?;
-            Ok(Reply { value: not_refused(reply.value)?, revision: reply.revision, provenance: reply.provenance })
-        })
+        Call::new(
+            Resend::if_safe(actions.iter().all(Action::retry_is_safe)),
+            request,
+            move |response| {
+                let reply = response::result(mode, response, |body| {
+                    batch::read_results(mode, actions, body)
+                })?;
+                Ok(Reply {
+                    value: not_refused(reply.value)?,
+                    revision: reply.revision,
+                    provenance: reply.provenance,
+                })
+            },
+        )
     }
 
     /// Deletes or counts one page of the entries under a prefix.
-    pub fn delete_prefix(mode: Mode, deletion: &'a DeletePrefixBody) -> Call<'a, Reply<DeletedPageBody>, CommandError> {
+    pub fn delete_prefix(
+        mode: Mode,
+        deletion: &'a DeletePrefixBody,
+    ) -> Call<'a, Reply<DeletedPageBody>, CommandError> {
         let request = move |options: &CallOptions| {
-            let mut prepared =
-                request::post(mode, format!("/v1/{mode}/delete-prefix"), write::bytes(256, deletion), options);
+            let mut prepared = request::post(
+                mode,
+                format!("/v1/{mode}/delete-prefix"),
+                write::bytes(256, deletion),
+                options,
+            );
             request::push_acks(&mut prepared.path, mode, options);
             Ok(prepared)
         };
         Call::new(Resend::if_safe(deletion.dry_run), request, move |response| {
-            let reply = response::result(mode, response, |body| Ok(serde_json::from_slice::<DeletedPageBody>(body)?))?;
-            Ok(Reply { value: not_refused(reply.value)?, revision: reply.revision, provenance: reply.provenance })
+            let reply = response::result(mode, response, |body| {
+                Ok(serde_json::from_slice::<DeletedPageBody>(body)?)
+            })?;
+            Ok(Reply {
+                value: not_refused(reply.value)?,
+                revision: reply.revision,
+                provenance: reply.provenance,
+            })
         })
     }
 
@@ -160,7 +194,11 @@ impl<'a> Call<'a, (), ()> {
 
     /// Checks whether names have changed since the position of an earlier check, with the
     /// consistency of a query. Servers of 0.2.0 reject the request with `no_such_route`.
-    pub fn changed(mode: Mode, names: &'a NameSelection, since: Option<&'a str>) -> Call<'a, ChangedBody, Cause> {
+    pub fn changed(
+        mode: Mode,
+        names: &'a NameSelection,
+        since: Option<&'a str>,
+    ) -> Call<'a, ChangedBody, Cause> {
         Call::new(
             Resend::Always,
             move |options| Ok(request::changed(mode, names, since, options)),
@@ -179,8 +217,15 @@ impl<'a> Call<'a, (), ()> {
         tokens: &'a [Token],
         seen: &'a [RecordId],
     ) -> Call<'a, Result<KeepAliveReply, Refusal>, CommandError> {
-        let Call { request, read, resend, target, token } = Call::keep_alive_reply(mode, id, tokens, seen);
-        Call { request, read: Box::new(move |response| Ok(read(response)?.value)), resend, target, token }
+        let Call { request, read, resend, target, token } =
+            Call::keep_alive_reply(mode, id, tokens, seen);
+        Call {
+            request,
+            read: Box::new(move |response| Ok(read(response)?.value)),
+            resend,
+            target,
+            token,
+        }
     }
 
     /// Keeps a lease alive, and also gives what the headers of the answer say.
@@ -193,8 +238,12 @@ impl<'a> Call<'a, (), ()> {
         let path = move || format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
         Call::new(
             Resend::Always,
-            move |options| Ok(request::post(mode, path(), lease::keep_alive(tokens, seen), options)),
-            move |response| response::result(mode, response, |body| lease::read_kept_alive(mode, body)),
+            move |options| {
+                Ok(request::post(mode, path(), lease::keep_alive(tokens, seen), options))
+            },
+            move |response| {
+                response::result(mode, response, |body| lease::read_kept_alive(mode, body))
+            },
         )
     }
 
@@ -208,7 +257,9 @@ impl<'a> Call<'a, (), ()> {
         let read = move |body: &[u8]| lease::read_kept_alive_each(mode, ids, body);
         Call::new(
             Resend::Always,
-            move |options| Ok(request::post(mode, path(), lease::keep_alive_each(ids, seen), options)),
+            move |options| {
+                Ok(request::post(mode, path(), lease::keep_alive_each(ids, seen), options))
+            },
             move |response| not_refused(response::result(mode, response, read)?.value),
         )
     }
@@ -226,10 +277,16 @@ impl<'a> Call<'a, (), ()> {
     }
 
     /// Sends a message (JSON) to a name or group, and gives the number of inboxes that have it.
-    pub fn message(mode: Mode, to: &'a Recipient, text: &'a RawValue) -> Call<'a, Result<u64, Refusal>, CommandError> {
+    pub fn message(
+        mode: Mode,
+        to: &'a Recipient,
+        text: &'a RawValue,
+    ) -> Call<'a, Result<u64, Refusal>, CommandError> {
         let path = move || match to {
             Recipient::Name(name) => format!("/v1/{mode}/names/{}/messages", quote(name.as_str())),
-            Recipient::Group(group) => format!("/v1/{mode}/groups/{}/messages", quote(group.as_str())),
+            Recipient::Group(group) => {
+                format!("/v1/{mode}/groups/{}/messages", quote(group.as_str()))
+            }
         };
         let body = move || write::bytes(32 + text.get().len(), &MessageBody { message: text });
         Call::new(
@@ -300,22 +357,42 @@ impl<'a> Call<'a, (), ()> {
 impl<'a> Call<'a, (), ()> {
     /// Raises the cluster version to the highest that all members speak. There is no way back.
     pub fn upgrade() -> Call<'a, UpgradeBody, CommandError> {
-        change(Target::Leader { removes: None }, Method::POST, "/v1/cluster/upgrade?".to_owned(), NO_BODY)
+        change(
+            Target::Leader { removes: None },
+            Method::POST,
+            "/v1/cluster/upgrade?".to_owned(),
+            NO_BODY,
+        )
     }
 
     /// Gives a vote to a learner that has caught up.
     pub fn promote_node(id: NodeId) -> Call<'a, MemberBody, CommandError> {
-        change(Target::Leader { removes: None }, Method::POST, format!("/v1/cluster/nodes/{id}/promote?"), NO_BODY)
+        change(
+            Target::Leader { removes: None },
+            Method::POST,
+            format!("/v1/cluster/nodes/{id}/promote?"),
+            NO_BODY,
+        )
     }
 
     /// Removes a node for good. Its id cannot be used again.
     pub fn remove_node(id: NodeId) -> Call<'a, RemovedBody, CommandError> {
-        change(Target::Leader { removes: Some(id) }, Method::DELETE, format!("/v1/cluster/nodes/{id}?"), NO_BODY)
+        change(
+            Target::Leader { removes: Some(id) },
+            Method::DELETE,
+            format!("/v1/cluster/nodes/{id}?"),
+            NO_BODY,
+        )
     }
 
     /// Makes a voter the leader, or the voter that is best prepared.
     pub fn transfer_leader(to: Option<NodeId>) -> Call<'a, LeaderBody, CommandError> {
-        change(Target::AnyNode, Method::POST, "/v1/cluster/transfer-leader?".to_owned(), Some(TransferBody { to }))
+        change(
+            Target::AnyNode,
+            Method::POST,
+            "/v1/cluster/transfer-leader?".to_owned(),
+            Some(TransferBody { to }),
+        )
     }
 
     /// Lets the answering server write its `cp` table to disk now.
@@ -332,8 +409,9 @@ fn ask_node<'a, T: DeserializeOwned + 'a>(
     path: String,
     body: Option<impl Serialize + Send + Sync + 'a>,
 ) -> Call<'a, T, Cause> {
-    let request =
-        move |options: &CallOptions| Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout));
+    let request = move |options: &CallOptions| {
+        Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout))
+    };
     Call::new(Resend::Always, request, response::plain)
 }
 
@@ -344,14 +422,17 @@ fn change<'a, T: DeserializeOwned + 'a>(
     path: String,
     body: Option<impl Serialize + Send + Sync + 'a>,
 ) -> Call<'a, T, CommandError> {
-    let request =
-        move |options: &CallOptions| Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout));
+    let request = move |options: &CallOptions| {
+        Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout))
+    };
     Call { target, ..Call::new(Resend::UntilRejected, request, response::change) }
 }
 
 /// Rejects a refusal of a whole call that names many things: such an answer proves nothing.
 fn not_refused<T>(result: Result<T, Refusal>) -> Result<T, CommandError> {
     result.map_err(|refusal| {
-        CommandError::Unknown(Cause::Garbled(format!("a refusal that does not fit the call: {refusal:?}")))
+        CommandError::Unknown(Cause::Garbled(format!(
+            "a refusal that does not fit the call: {refusal:?}"
+        )))
     })
 }

@@ -57,32 +57,54 @@ impl Caller {
     /// Returns a client of one address of this server's name. The `Host` header and the name in the
     /// certificate stay the same.
     pub(super) fn at_address(&self, address: SocketAddr) -> Self {
-        Self { endpoint: Endpoint { address: Some(address), ..self.endpoint.clone() }, idle: Mutex::default() }
+        Self {
+            endpoint: Endpoint { address: Some(address), ..self.endpoint.clone() },
+            idle: Mutex::default(),
+        }
     }
 
     /// Returns a client of the same server that sends another access token.
     pub(super) fn with_access_token(&self, token: &AccessToken) -> Self {
-        Self { endpoint: Endpoint { credential: token.clone(), ..self.endpoint.clone() }, idle: Mutex::default() }
+        Self {
+            endpoint: Endpoint { credential: token.clone(), ..self.endpoint.clone() },
+            idle: Mutex::default(),
+        }
     }
 
     /// Sends a call once, and says what is known of it. Only a change of the members may go on to
     /// the leader, as no other node makes one.
-    pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>, options: &CallOptions) -> Result<T, E> {
+    pub async fn call<T, E: CallError>(
+        &self,
+        call: Call<'_, T, E>,
+        options: &CallOptions,
+    ) -> Result<T, E> {
         self.attempt(&call, options).await
     }
 
-    pub(crate) async fn attempt<T, E: CallError>(&self, call: &Call<'_, T, E>, options: &CallOptions) -> Result<T, E> {
+    pub(crate) async fn attempt<T, E: CallError>(
+        &self,
+        call: &Call<'_, T, E>,
+        options: &CallOptions,
+    ) -> Result<T, E> {
         match call.target {
             Target::AnyNode => self.call_here(call, options).await,
-            Target::Leader { removes } => {
-                self.call_leader(call, removes, options.timeout).await.map_err(E::from_command_error)
-            }
+            Target::Leader { removes } => self
+                .call_leader(call, removes, options.timeout)
+                .await
+                .map_err(E::from_command_error),
         }
     }
 
-    async fn call_here<T, E: CallError>(&self, call: &Call<'_, T, E>, options: &CallOptions) -> Result<T, E> {
+    async fn call_here<T, E: CallError>(
+        &self,
+        call: &Call<'_, T, E>,
+        options: &CallOptions,
+    ) -> Result<T, E> {
         let token = call.token.unwrap_or(&self.endpoint.credential);
-        let response = self.exchange((call.request)(options)?, token, options).await.map_err(E::from_command_error)?;
+        let response = self
+            .exchange((call.request)(options)?, token, options)
+            .await
+            .map_err(E::from_command_error)?;
         (call.read)(&response)
     }
 
@@ -98,15 +120,19 @@ impl Caller {
         let deadline = Instant::now() + timeout;
         let left = || CallOptions::with_timeout(deadline.saturating_duration_since(Instant::now()));
         let refused = match self.call_here(call, &left()).await.map_err(E::into_command_error) {
-            Err(error @ CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. }))) => error,
+            Err(
+                error @ CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. })),
+            ) => error,
             result => return result,
         };
-        let here = self.call_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
+        let here =
+            self.call_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
         if let Some(leader) = self.leader(&here, left().timeout / 2).await {
             return leader.call_here(call, &left()).await.map_err(E::into_command_error);
         }
         // A leader cannot remove itself.
-        if removes == Some(here.node) || self.call_here(&Call::transfer_leader(Some(here.node)), &left()).await.is_err()
+        if removes == Some(here.node)
+            || self.call_here(&Call::transfer_leader(Some(here.node)), &left()).await.is_err()
         {
             return Err(refused);
         }
@@ -117,9 +143,11 @@ impl Caller {
     /// that this server knows. It has the same credential and certificates.
     async fn leader(&self, here: &ClusterStatus, timeout: Duration) -> Option<Caller> {
         let leader = here.nodes.iter().find(|node| Some(node.id) == here.leader)?;
-        let caller = Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
+        let caller =
+            Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
         // From here, the address may lead to another node, even to one of another cluster.
-        let there = caller.call_here(&Call::cluster(), &CallOptions::with_timeout(timeout)).await.ok()?;
+        let there =
+            caller.call_here(&Call::cluster(), &CallOptions::with_timeout(timeout)).await.ok()?;
         ((there.cluster, there.node) == (here.cluster.clone(), leader.id)).then_some(caller)
     }
 
@@ -146,7 +174,11 @@ impl Caller {
 
     /// Sends any request over a new connection, and adds only a missing `Host` header. Returns the
     /// head of the response, and reads no body.
-    pub async fn head_of(&self, mut request: Request<Full<Bytes>>, timeout: Duration) -> Result<Parts, Cause> {
+    pub async fn head_of(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        timeout: Duration,
+    ) -> Result<Parts, Cause> {
         let deadline = Instant::now() + timeout;
         request.headers_mut().entry(HOST).or_insert_with(|| self.endpoint.authority.clone());
         let head = async { self.connect(deadline).await?.head_of(request).await };
@@ -160,10 +192,17 @@ impl Caller {
         body: &impl Serialize,
         timeout: Duration,
     ) -> Result<(u16, Bytes), CommandError> {
-        let body =
-            serde_json::to_vec(body).map_err(|error| CommandError::NotApplied(Cause::Garbled(error.to_string())))?;
-        let prepared = PreparedRequest { method: Method::POST, path: path.to_owned(), headers: Vec::new(), body };
-        let response = self.exchange(prepared, &self.endpoint.credential, &CallOptions::with_timeout(timeout)).await?;
+        let body = serde_json::to_vec(body)
+            .map_err(|error| CommandError::NotApplied(Cause::Garbled(error.to_string())))?;
+        let prepared = PreparedRequest {
+            method: Method::POST,
+            path: path.to_owned(),
+            headers: Vec::new(),
+            body,
+        };
+        let response = self
+            .exchange(prepared, &self.endpoint.credential, &CallOptions::with_timeout(timeout))
+            .await?;
         Ok((response.status, response.body))
     }
 
@@ -178,7 +217,9 @@ impl Caller {
         let connect_by = now + options.connect_timeout.min(options.timeout);
         let request = self.http(prepared, token)?;
         let mut sent = false;
-        match timeout_at(now + options.timeout, self.exchange_once(request, connect_by, &mut sent)).await {
+        match timeout_at(now + options.timeout, self.exchange_once(request, connect_by, &mut sent))
+            .await
+        {
             Ok(result) => result,
             Err(_) if sent => Err(CommandError::Unknown(Cause::TimedOut)),
             Err(_) => Err(CommandError::NotApplied(Cause::TimedOut)),
@@ -186,16 +227,27 @@ impl Caller {
     }
 
     /// Sends one request whose response may be a stream, over a connection of its own.
-    pub(super) async fn stream(&self, prepared: PreparedRequest, timeout: Duration) -> Result<ResponseStart, Cause> {
+    pub(super) async fn stream(
+        &self,
+        prepared: PreparedRequest,
+        timeout: Duration,
+    ) -> Result<ResponseStart, Cause> {
         let deadline = Instant::now() + timeout;
-        let request = self.http(prepared, &self.endpoint.credential).map_err(Cause::from_command_error)?;
+        let request =
+            self.http(prepared, &self.endpoint.credential).map_err(Cause::from_command_error)?;
         let start = async { self.connect(deadline).await?.start(request).await };
         timeout_at(deadline, start).await.unwrap_or(Err(Cause::TimedOut))
     }
 
-    fn http(&self, prepared: PreparedRequest, token: &AccessToken) -> Result<Request<Full<Bytes>>, CommandError> {
-        let mut builder =
-            Request::builder().method(prepared.method).uri(prepared.path).header(HOST, &self.endpoint.authority);
+    fn http(
+        &self,
+        prepared: PreparedRequest,
+        token: &AccessToken,
+    ) -> Result<Request<Full<Bytes>>, CommandError> {
+        let mut builder = Request::builder()
+            .method(prepared.method)
+            .uri(prepared.path)
+            .header(HOST, &self.endpoint.authority);
         if let Some(credential) = &token.0 {
             builder = builder.header(AUTHORIZATION, credential);
         }
@@ -244,8 +296,9 @@ impl Caller {
 
     async fn connect(&self, deadline: Instant) -> Result<Connection, Cause> {
         let opened = timeout_at(deadline, Connection::open(&self.endpoint)).await;
-        let mut connection = opened
-            .unwrap_or_else(|_| Err(Cause::Unreachable(std::io::Error::from(std::io::ErrorKind::TimedOut).into())))?;
+        let mut connection = opened.unwrap_or_else(|_| {
+            Err(Cause::Unreachable(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
+        })?;
         match connection.is_ready().await {
             true => Ok(connection),
             false => Err(Cause::Unreachable(IoError::other("the connection was closed at once"))),
@@ -254,7 +307,11 @@ impl Caller {
 
     /// Returns whether a connection is idle that had an answer within the last seconds.
     pub(super) fn has_answered_lately(&self) -> bool {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).last().is_some_and(Connection::is_fresh)
+        self.idle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .last()
+            .is_some_and(Connection::is_fresh)
     }
 
     fn take_idle(&self) -> Option<Connection> {

@@ -129,7 +129,11 @@ impl ClientBuilder {
     }
 
     /// Sets the client's own certificate chain and key (PEM), for servers that require them.
-    pub fn tls_identity(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
+    pub fn tls_identity(
+        mut self,
+        certificate: impl Into<Vec<u8>>,
+        key: impl Into<Vec<u8>>,
+    ) -> Self {
         self.identity = Some((certificate.into(), key.into()));
         self
     }
@@ -153,18 +157,26 @@ impl ClientBuilder {
         if let Some(token) = &self.credential {
             access = access.credential(token)?;
         }
-        let identity = self.identity.as_ref().map(|(certificate, key)| TlsIdentity { certificate, key });
+        let identity =
+            self.identity.as_ref().map(|(certificate, key)| TlsIdentity { certificate, key });
         match &self.roots {
             Some(roots) => access = access.tls(roots, identity)?,
             None if identity.is_some() => {
-                return Err(AccessError::Identity(IoError::other("a CA certificate is needed, too")).into());
+                return Err(AccessError::Identity(IoError::other(
+                    "a CA certificate is needed, too",
+                ))
+                .into());
             }
             None => {}
         }
         if self.endpoints.is_empty() {
             return Err(BuildError::NoEndpoint);
         }
-        let callers = self.endpoints.iter().map(|url| Caller::with_access(url, &access)).collect::<Result<_, _>>()?;
+        let callers = self
+            .endpoints
+            .iter()
+            .map(|url| Caller::with_access(url, &access))
+            .collect::<Result<_, _>>()?;
         let mut options = CallOptions::default();
         if let Some(timeout) = self.timeout {
             options.timeout = timeout;
@@ -206,20 +218,29 @@ impl Client {
     /// Sets the consistency of queries.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
-        Self { options: CallOptions { consistency: Some(consistency), ..self.options.clone() }, ..self.clone() }
+        Self {
+            options: CallOptions { consistency: Some(consistency), ..self.options.clone() },
+            ..self.clone()
+        }
     }
 
     /// Lets only servers answer queries that have applied this revision. So a client sees its own
     /// writes, whichever server answers.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_min_revision(&self, revision: Revision) -> Self {
-        Self { options: CallOptions { min_revision: Some(revision), ..self.options.clone() }, ..self.clone() }
+        Self {
+            options: CallOptions { min_revision: Some(revision), ..self.options.clone() },
+            ..self.clone()
+        }
     }
 
     /// `ap`: includes hidden entries, whose lease is kept at a node that is out of reach.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_hidden(&self) -> Self {
-        Self { options: CallOptions { include_hidden: true, ..self.options.clone() }, ..self.clone() }
+        Self {
+            options: CallOptions { include_hidden: true, ..self.options.clone() },
+            ..self.clone()
+        }
     }
 
     /// `ap`: lets commands wait until this many nodes have them.
@@ -254,7 +275,10 @@ impl Client {
     }
 
     /// Sends a call, and also returns the server that has answered.
-    pub(super) async fn call_at<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<(T, Position), Error> {
+    pub(super) async fn call_at<T, E: CallError>(
+        &self,
+        call: Call<'_, T, E>,
+    ) -> Result<(T, Position), Error> {
         self.ask_servers(call.resend, |caller, options| {
             let call = &call;
             async move { caller.attempt(call, &options).await }
@@ -273,7 +297,8 @@ impl Client {
         let deadline = Instant::now() + self.options.timeout;
         let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
         if Standing::of(&reply.provenance) < Standing::Sure && self.servers.may_delay_call() {
-            let timeout = BRIEF_SEARCH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+            let timeout =
+                BRIEF_SEARCH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             let options = CallOptions { timeout, ..self.options.clone() };
             let is_sure = |reply: &Reply<Answer>| Standing::of(&reply.provenance) == Standing::Sure;
             let found = search::ask_others(&self.servers, server, query, &options, is_sure);
@@ -301,7 +326,9 @@ impl Client {
                 Err(cause) => Err(CommandError::NotApplied(cause)),
             };
             match attempts.finish(result).await {
-                Some(Err(Error::NotApplied(causes))) if E::IS_QUERY => return Err(Error::Unanswered(causes)),
+                Some(Err(Error::NotApplied(causes))) if E::IS_QUERY => {
+                    return Err(Error::Unanswered(causes));
+                }
                 Some(result) => return result.map(|value| (value, attempts.server())),
                 None => {}
             }
@@ -335,7 +362,10 @@ mod tests {
             &token,
         ];
         let text = format!("{values:?}");
-        assert!(!text.contains(secret) && !text.contains(&format!("{:?}", secret.as_bytes())), "{text}");
+        assert!(
+            !text.contains(secret) && !text.contains(&format!("{:?}", secret.as_bytes())),
+            "{text}"
+        );
     }
 
     #[tokio::test]
@@ -349,7 +379,8 @@ mod tests {
     #[test]
     fn settings_that_do_not_fit_together_are_refused() {
         assert_eq!(Client::builder().build().err(), Some(BuildError::NoEndpoint));
-        let build = |url: &str| Client::builder().endpoints([url]).build().map(|client| client.mode());
+        let build =
+            |url: &str| Client::builder().endpoints([url]).build().map(|client| client.mode());
         assert_eq!(build("http://127.0.0.1:7401"), Ok(Mode::Cp));
         assert!(matches!(build("here"), Err(BuildError::Url(_))));
         assert!(matches!(build("https://a"), Err(BuildError::Url(UrlError::NoRoots { .. }))));

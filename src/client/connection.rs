@@ -53,21 +53,29 @@ impl Connection {
         let unreachable = |error: io::Error| Cause::Unreachable(error.into());
         let stream = match to.address {
             Some(address) => to.world.connect(address).await,
-            None => connect_to_any(&*to.world, &to.host.addresses().await.map_err(Cause::Unreachable)?).await,
+            None => {
+                connect_to_any(&*to.world, &to.host.addresses().await.map_err(Cause::Unreachable)?)
+                    .await
+            }
         };
         let stream = stream.map_err(unreachable)?;
         let stream: Pin<Box<dyn ByteStream>> = match &to.tls {
             None => stream,
             Some(tls) => {
-                let secured = TlsConnector::from(tls.config.clone()).connect(tls.name.clone(), stream).await;
+                let secured =
+                    TlsConnector::from(tls.config.clone()).connect(tls.name.clone(), stream).await;
                 Box::pin(secured.map_err(|error| match is_not_tls(&error) {
-                    true => unreachable(io::Error::other("the server does not speak TLS: use http://")),
+                    true => {
+                        unreachable(io::Error::other("the server does not speak TLS: use http://"))
+                    }
                     false => unreachable(error),
                 })?)
             }
         };
-        let handshake = http1::Builder::new().max_buf_size(BUFFER_LEN_MAX).handshake(TokioIo::new(stream));
-        let (sender, driver) = handshake.await.map_err(|error| unreachable(io::Error::other(error)))?;
+        let handshake =
+            http1::Builder::new().max_buf_size(BUFFER_LEN_MAX).handshake(TokioIo::new(stream));
+        let (sender, driver) =
+            handshake.await.map_err(|error| unreachable(io::Error::other(error)))?;
         Ok(Self { sender, driver, last_used: Instant::now() })
     }
 
@@ -112,7 +120,10 @@ impl Connection {
     }
 
     /// Sends one request, and closes the connection as soon as the response's head has arrived.
-    pub async fn head_of(mut self, request: Request<Full<Bytes>>) -> Result<hyper::http::response::Parts, Cause> {
+    pub async fn head_of(
+        mut self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<hyper::http::response::Parts, Cause> {
         let sending = self.sender.try_send_request(request);
         let head = async { sending.await.map_err(|error| cause(error.error())) };
         Ok(drive(&mut self.driver, &mut false, head, |cause| cause).await?.into_parts().0)
@@ -129,7 +140,8 @@ impl Connection {
             let body = StreamBody { body, driver: self.driver, _sender: self.sender, closed };
             return Ok(ResponseStart::Stream(Box::new(body)));
         }
-        let whole = drive(&mut self.driver, &mut closed, read_whole(response), |cause| cause).await?;
+        let whole =
+            drive(&mut self.driver, &mut closed, read_whole(response), |cause| cause).await?;
         Ok(ResponseStart::Whole(whole))
     }
 }
@@ -158,7 +170,8 @@ impl StreamBody {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
         let Self { body, driver, closed, .. } = self;
         loop {
-            let frame = drive(driver, closed, async { Ok(body.frame().await) }, |cause| cause).await?;
+            let frame =
+                drive(driver, closed, async { Ok(body.frame().await) }, |cause| cause).await?;
             match frame {
                 None => return Ok(None),
                 Some(Err(error)) => return Err(cause(&error)),
@@ -185,7 +198,9 @@ async fn drive<T, E>(
     poll_fn(|cx| {
         *closed = *closed || Pin::new(&mut *driver).poll(cx).is_ready();
         match future.as_mut().poll(cx) {
-            Poll::Pending if *closed => Poll::Ready(Err(error(Cause::Lost(IoError::other("it was closed"))))),
+            Poll::Pending if *closed => {
+                Poll::Ready(Err(error(Cause::Lost(IoError::other("it was closed")))))
+            }
             other => other,
         }
     })
@@ -195,7 +210,9 @@ async fn drive<T, E>(
 async fn read_whole(response: hyper::Response<Incoming>) -> Result<Response, Cause> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, RESPONSE_LEN_MAX).collect().await;
-    let body = body.map_err(|error| Cause::Lost(IoError::other(format!("in the middle of the answer: {error}"))))?;
+    let body = body.map_err(|error| {
+        Cause::Lost(IoError::other(format!("in the middle of the answer: {error}")))
+    })?;
     Ok(Response { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() })
 }
 
@@ -208,7 +225,9 @@ fn cause(error: &hyper::Error) -> Cause {
     use std::error::Error;
     match error.source() {
         // A proxy that expects TLS may answer plain HTTP with an alert, which is not HTTP.
-        _ if error.is_parse() => Cause::Garbled("it is not HTTP: if the server speaks TLS, use https://".to_owned()),
+        _ if error.is_parse() => {
+            Cause::Garbled("it is not HTTP: if the server speaks TLS, use https://".to_owned())
+        }
         Some(source) => {
             let kind = source.downcast_ref().map_or(io::ErrorKind::Other, io::Error::kind);
             Cause::Lost(io::Error::new(kind, format!("{error}: {source}")).into())

@@ -3,7 +3,9 @@
 use std::future::pending;
 use std::time::Duration;
 
-use quorate_api::{Action, EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Refusal, Token};
+use quorate_api::{
+    Action, EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Refusal, Token,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::bindings::{EntryStatus, NameLoss};
@@ -79,7 +81,11 @@ pub enum HeldEntryLoss {
 
 impl Election {
     /// Makes a candidate, whose lease has a ttl of 10 s. Two candidates may have the same owner.
-    pub fn new(client: &Client, name: impl IntoIdent<Name>, owner: impl IntoIdent<Owner>) -> Result<Self, Error> {
+    pub fn new(
+        client: &Client,
+        name: impl IntoIdent<Name>,
+        owner: impl IntoIdent<Owner>,
+    ) -> Result<Self, Error> {
         let name = ident(name)?;
         let owner = ident(owner)?;
         let meta = Meta::empty();
@@ -123,7 +129,10 @@ impl Election {
 
     /// Campaigns, and calls `on_wait` with the reason before each wait: the name is taken, or no
     /// server can grant it.
-    pub async fn campaign_reporting(&self, mut on_wait: impl FnMut(&Error)) -> Result<HeldEntry, Error> {
+    pub async fn campaign_reporting(
+        &self,
+        mut on_wait: impl FnMut(&Error),
+    ) -> Result<HeldEntry, Error> {
         loop {
             match self.lease().await {
                 // Without a grant the lease was lost, and the next one is a new candidate.
@@ -167,7 +176,11 @@ impl Election {
     }
 
     async fn lease(&self) -> Result<Lease, Error> {
-        if self.is_single_grant { self.client.single_lease(self.ttl).await } else { self.client.lease(self.ttl).await }
+        if self.is_single_grant {
+            self.client.single_lease(self.ttl).await
+        } else {
+            self.client.lease(self.ttl).await
+        }
     }
 
     fn action(&self) -> Result<Action, Error> {
@@ -177,7 +190,10 @@ impl Election {
     /// Waits until the name may be free for this lease. The watch begins with the state, because in
     /// `ap` it could not resume from the revision of the refusal.
     async fn wait_until_free(&self, lease: &Lease) -> Result<(), Error> {
-        let mut watch = self.client.watch(Filter { names: vec![self.name.clone()], ..Filter::default() }).with_state();
+        let mut watch = self
+            .client
+            .watch(Filter { names: vec![self.name.clone()], ..Filter::default() })
+            .with_state();
         // In `ap` there is no such timeout: it could end while all servers restart, and then this
         // candidate would take the name from a live holder.
         let timeout = (self.client.mode() == Mode::Cp).then(|| Instant::now() + WATCH_TIMEOUT);
@@ -199,7 +215,10 @@ impl Election {
             match update {
                 Ok(WatchUpdate::Synced | WatchUpdate::Change(_)) if !is_taken => break,
                 Ok(WatchUpdate::Interrupted(_)) => absent_since = None,
-                Ok(_) => absent_since = watch.is_holding_back().then(|| absent_since.unwrap_or_else(Instant::now)),
+                Ok(_) => {
+                    absent_since =
+                        watch.is_holding_back().then(|| absent_since.unwrap_or_else(Instant::now))
+                }
                 Err(WatchError::Rejected(causes)) => return Err(Error::Unanswered(causes)),
                 Err(WatchError::Compacted { .. }) => break,
             }
@@ -220,7 +239,11 @@ async fn sleep_until_some(until: Option<Instant>) {
 }
 
 /// Pauses before the next try, or returns an error that waiting cannot fix.
-async fn pause_after(client: &Client, error: Error, on_wait: &mut impl FnMut(&Error)) -> Result<(), Error> {
+async fn pause_after(
+    client: &Client,
+    error: Error,
+    on_wait: &mut impl FnMut(&Error),
+) -> Result<(), Error> {
     if !error.is_transient() {
         return Err(error);
     }

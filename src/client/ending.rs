@@ -51,7 +51,11 @@ pub(super) async fn revoke_lost(client: &Client, leases: &[LeaseId]) {
 /// (protocol A7), so the client's own token could end the grant of a twin.
 pub(super) async fn end_entry(client: &Client, holder: &Holder, leases: &[LeaseId]) -> bool {
     let deadline = Instant::now() + client.options().timeout;
-    let ends = client.servers().all().into_iter().map(|at| end_entry_at(client, at, holder, leases, deadline));
+    let ends = client
+        .servers()
+        .all()
+        .into_iter()
+        .map(|at| end_entry_at(client, at, holder, leases, deadline));
     join_all(ends).await.contains(&Some(EndTime::Now))
 }
 
@@ -67,8 +71,10 @@ async fn end_entry_at(
         Holder::Member(group, member) => Query::Membership { group, member, token: None },
     };
     // A hidden grant would be shown again after a heal.
-    let options = CallOptions { include_hidden: true, ..CallOptions::with_timeout(client.options().timeout) };
-    let Answer::Entry(entry) = search::ask_one(client.servers(), at, &query, &options).await?.value else {
+    let options =
+        CallOptions { include_hidden: true, ..CallOptions::with_timeout(client.options().timeout) };
+    let Answer::Entry(entry) = search::ask_one(client.servers(), at, &query, &options).await?.value
+    else {
         return None;
     };
     if entry.holder != *holder || !entry.lease.is_some_and(|lease| leases.contains(&lease)) {
@@ -83,18 +89,27 @@ async fn end_entry_at(
 
 /// Asks every server once to revoke a lease. Returns the best result: an end, else a refusal, else
 /// the failures of all servers.
-async fn revoke_once(client: &Client, lease: &LeaseId, deadline: Instant) -> Result<EndTime, Error> {
+async fn revoke_once(
+    client: &Client,
+    lease: &LeaseId,
+    deadline: Instant,
+) -> Result<EndTime, Error> {
     let servers = client.servers().all();
     let action = Action::RevokeLease { lease: lease.clone(), by: None };
-    let results = join_all(servers.iter().map(|at| execute_at(client, *at, &action, deadline))).await;
+    let results =
+        join_all(servers.iter().map(|at| execute_at(client, *at, &action, deadline))).await;
     let mut answers = Vec::new();
     let mut unknown = Vec::new();
     let mut not_applied = Vec::new();
     for (at, result) in servers.into_iter().zip(results) {
         match result {
             Ok(reply) => answers.push(ended(reply)),
-            Err(CommandError::Unknown(cause)) => unknown.push((client.servers().describe(at), cause)),
-            Err(CommandError::NotApplied(cause)) => not_applied.push((client.servers().describe(at), cause)),
+            Err(CommandError::Unknown(cause)) => {
+                unknown.push((client.servers().describe(at), cause))
+            }
+            Err(CommandError::NotApplied(cause)) => {
+                not_applied.push((client.servers().describe(at), cause))
+            }
         }
     }
     match answers.into_iter().max_by_key(|answer| (answer.is_ok(), *answer == Ok(EndTime::Now))) {
@@ -112,5 +127,7 @@ async fn execute_at(
 ) -> Result<Reply<Outcome>, CommandError> {
     let caller = client.servers().caller(at, deadline).await.map_err(CommandError::NotApplied)?;
     let timeout = deadline.saturating_duration_since(Instant::now());
-    caller.call(Call::execute(Mode::Ap, action), &CallOptions { timeout, ..client.options().clone() }).await
+    caller
+        .call(Call::execute(Mode::Ap, action), &CallOptions { timeout, ..client.options().clone() })
+        .await
 }

@@ -1,8 +1,9 @@
 //! Names and memberships: how a client registers, joins, looks up, lists and ends them.
 
 use quorate_api::{
-    Action, Answer, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member, Meta, Name,
-    Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
+    Action, Answer, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId,
+    Member, Meta, Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId, Refusal,
+    Reply, Revision, Token,
 };
 
 use super::call::Call;
@@ -48,9 +49,19 @@ pub struct ListPage<T> {
 impl Client {
     /// Registers a name for an owner, if nobody else has the name. The returned request can be
     /// changed before it is sent.
-    pub fn register(&self, name: impl IntoIdent<Name>, owner: impl IntoIdent<Owner>) -> RegisterRequest<'_> {
+    pub fn register(
+        &self,
+        name: impl IntoIdent<Name>,
+        owner: impl IntoIdent<Owner>,
+    ) -> RegisterRequest<'_> {
         let key = ident(name).and_then(|name| Ok((name, ident(owner)?)));
-        RegisterRequest { client: self, key, meta: Ok(Meta::empty()), lease: None, condition: Condition::Free }
+        RegisterRequest {
+            client: self,
+            key,
+            meta: Ok(Meta::empty()),
+            lease: None,
+            condition: Condition::Free,
+        }
     }
 
     /// Returns the entry of a name, if somebody has the name.
@@ -60,7 +71,11 @@ impl Client {
 
     /// Returns whether a token is still the current one of a name. A resource can check this
     /// before it serves an owner.
-    pub async fn is_current(&self, name: impl IntoIdent<Name>, token: Token) -> Result<bool, Error> {
+    pub async fn is_current(
+        &self,
+        name: impl IntoIdent<Name>,
+        token: Token,
+    ) -> Result<bool, Error> {
         match self.query(&Query::Whereis { name: ident(name)?, token: Some(token) }).await?.value {
             Answer::Entry(_) => Ok(true),
             Answer::Refused(Refusal::NotFound | Refusal::TokenStale { .. }) => Ok(false),
@@ -83,7 +98,9 @@ impl Client {
     pub async fn acknowledge_conflict(&self, id: &RecordId) -> Result<(), Error> {
         let result = self.call(Call::acknowledge_conflict(id.as_str())).await.map(drop);
         result.map_err(|error| match error {
-            Error::Unanswered(causes) if matches!(causes.first(), Cause::Rejected { code: Code::NotFound, .. }) => {
+            Error::Unanswered(causes)
+                if matches!(causes.first(), Cause::Rejected { code: Code::NotFound, .. }) =>
+            {
                 Error::refused(Refusal::NotFound)
             }
             // A server that did not answer may have acknowledged the record.
@@ -101,7 +118,11 @@ impl Client {
 /// Groups.
 impl Client {
     /// Adds a member to a group. The returned request can be changed before it is sent.
-    pub fn join(&self, group: impl IntoIdent<Group>, member: impl IntoIdent<Member>) -> JoinRequest<'_> {
+    pub fn join(
+        &self,
+        group: impl IntoIdent<Group>,
+        member: impl IntoIdent<Member>,
+    ) -> JoinRequest<'_> {
         let key = ident(group).and_then(|group| Ok((group, ident(member)?)));
         JoinRequest { client: self, key, meta: Ok(Meta::empty()), lease: None }
     }
@@ -112,7 +133,14 @@ impl Client {
         group: impl IntoIdent<Group>,
         member: impl IntoIdent<Member>,
     ) -> Result<Option<Entry>, Error> {
-        single(self.query(&Query::Membership { group: ident(group)?, member: ident(member)?, token: None }).await?)
+        single(
+            self.query(&Query::Membership {
+                group: ident(group)?,
+                member: ident(member)?,
+                token: None,
+            })
+            .await?,
+        )
     }
 
     /// Ends a membership. With a token, only the grant with this token is ended, never a later one.
@@ -129,7 +157,11 @@ impl Client {
 
     /// Lists a page of a group's members, in byte order. A group without members gives an empty
     /// page.
-    pub async fn members(&self, group: impl IntoIdent<Group>, page: Page) -> Result<ListPage<Entry>, Error> {
+    pub async fn members(
+        &self,
+        group: impl IntoIdent<Group>,
+        page: Page,
+    ) -> Result<ListPage<Entry>, Error> {
         entries(self.query(&Query::Members { group: ident(group)?, page, node: None }).await?)
     }
 
@@ -154,7 +186,9 @@ impl Client {
     pub async fn groups(&self, page: Page) -> Result<ListPage<GroupCount>, Error> {
         let reply = self.query(&Query::Groups { page }).await?;
         match reply.value {
-            Answer::Groups { groups, next } => Ok(ListPage { items: groups, next, revision: reply.revision }),
+            Answer::Groups { groups, next } => {
+                Ok(ListPage { items: groups, next, revision: reply.revision })
+            }
             other => Err(unexpected_answer(other)),
         }
     }
@@ -260,8 +294,12 @@ impl JoinRequest<'_> {
 pub(super) fn granted(reply: Reply<Outcome>) -> Result<GrantedEntry, Error> {
     let Reply { value, revision, provenance } = reply;
     match value {
-        Outcome::Granted { entry, hides } => Ok(GrantedEntry { entry, new: true, hides, revision, provenance }),
-        Outcome::Held { entry } => Ok(GrantedEntry { entry, new: false, hides: None, revision, provenance }),
+        Outcome::Granted { entry, hides } => {
+            Ok(GrantedEntry { entry, new: true, hides, revision, provenance })
+        }
+        Outcome::Held { entry } => {
+            Ok(GrantedEntry { entry, new: false, hides: None, revision, provenance })
+        }
         other => Err(unexpected_outcome(other)),
     }
 }
@@ -283,7 +321,9 @@ fn single(reply: Reply<Answer>) -> Result<Option<Entry>, Error> {
 
 fn entries(reply: Reply<Answer>) -> Result<ListPage<Entry>, Error> {
     match reply.value {
-        Answer::Entries { entries, next } => Ok(ListPage { items: entries, next, revision: reply.revision }),
+        Answer::Entries { entries, next } => {
+            Ok(ListPage { items: entries, next, revision: reply.revision })
+        }
         other => Err(unexpected_answer(other)),
     }
 }

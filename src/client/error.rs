@@ -101,14 +101,18 @@ impl Error {
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Error::Refused(refusal) => Some(refusal),
-            Error::NotApplied(_) | Error::Unknown(_) | Error::Unanswered(_) | Error::Invalid(_) => None,
+            Error::NotApplied(_) | Error::Unknown(_) | Error::Unanswered(_) | Error::Invalid(_) => {
+                None
+            }
         }
     }
 
     /// Returns the most important of the servers' causes.
     pub fn cause(&self) -> Option<&Cause> {
         match self {
-            Error::NotApplied(causes) | Error::Unknown(causes) | Error::Unanswered(causes) => Some(causes.first()),
+            Error::NotApplied(causes) | Error::Unknown(causes) | Error::Unanswered(causes) => {
+                Some(causes.first())
+            }
             Error::Refused(_) | Error::Invalid(_) => None,
         }
     }
@@ -215,11 +219,15 @@ fn describe(reason: &FailureReason) -> String {
         FailureReason::NoLeader => Code::NoLeader.row().title.to_owned(),
         FailureReason::NoQuorum => Code::NoQuorum.row().title.to_owned(),
         FailureReason::Starting => Code::Starting.row().title.to_owned(),
-        FailureReason::Behind { applied } => format!("{} It is at {applied}.", Code::Behind.row().title),
+        FailureReason::Behind { applied } => {
+            format!("{} It is at {applied}.", Code::Behind.row().title)
+        }
         FailureReason::Overloaded => Code::Overloaded.row().title.to_owned(),
         FailureReason::Full => Code::Full.row().title.to_owned(),
         FailureReason::Timeout => Code::Timeout.row().title.to_owned(),
-        FailureReason::NotLeader { leader: Some(leader) } => format!("The leader is node {leader}."),
+        FailureReason::NotLeader { leader: Some(leader) } => {
+            format!("The leader is node {leader}.")
+        }
         FailureReason::NotLeader { leader: None } => Code::NotLeader.row().title.to_owned(),
         FailureReason::Internal(what) => format!("{} {what}", Code::Internal.row().title),
     }

@@ -60,7 +60,8 @@ pub(super) struct Position {
 impl Servers {
     pub fn new(callers: Vec<Caller>, events: EventHandler) -> Self {
         assert!(!callers.is_empty(), "a client without a server");
-        let endpoints = callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
+        let endpoints =
+            callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
         Self {
             endpoints: endpoints.collect(),
             last_good: Mutex::default(),
@@ -91,8 +92,13 @@ impl Servers {
 
     /// Returns all servers, as far as names have been looked up.
     pub fn all(&self) -> Vec<Position> {
-        let counts = self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).enumerate();
-        counts.flat_map(|(endpoint, count)| (0..count).map(move |address| Position { endpoint, address })).collect()
+        let counts =
+            self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).enumerate();
+        counts
+            .flat_map(|(endpoint, count)| {
+                (0..count).map(move |address| Position { endpoint, address })
+            })
+            .collect()
     }
 
     /// Returns the number of servers, as far as names have been looked up.
@@ -104,7 +110,8 @@ impl Servers {
     pub async fn caller(&self, at: Position, deadline: Instant) -> Result<Arc<Caller>, Cause> {
         let NamedServers { named, by_address } = &self.endpoints[at.endpoint];
         let found = timeout_at(deadline, named.host().addresses()).await;
-        let found = found.unwrap_or_else(|_| Err(IoError::other("the lookup of the name timed out")));
+        let found =
+            found.unwrap_or_else(|_| Err(IoError::other("the lookup of the name timed out")));
         let addresses = found.map_err(Cause::Unreachable)?;
         let address = addresses[at.address % addresses.len()];
         let mut callers = by_address.lock().unwrap_or_else(PoisonError::into_inner);
@@ -144,7 +151,11 @@ impl Servers {
             *last_good = to;
             drop(last_good);
             self.without_majority.lock().unwrap_or_else(PoisonError::into_inner).clear();
-            self.events.report(ClientEvent::Moved { from: self.describe(from), to: self.describe(to), reason });
+            self.events.report(ClientEvent::Moved {
+                from: self.describe(from),
+                to: self.describe(to),
+                reason,
+            });
         }
     }
 
@@ -160,7 +171,10 @@ impl Servers {
 
     /// Notes that a server reaches a majority, so that its next loss of one is reported again.
     pub fn note_majority(&self, at: Position) {
-        self.without_majority.lock().unwrap_or_else(PoisonError::into_inner).retain(|reported| *reported != at);
+        self.without_majority
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|reported| *reported != at);
     }
 
     /// Returns whether a call may wait for a search for a sure server. Few do, as servers may hang.
@@ -240,7 +254,10 @@ impl Attempts<'_> {
     pub async fn next(&self) -> Result<Attempt, Cause> {
         let caller = self.servers.caller(self.at, Instant::now() + self.share()).await?;
         // A frozen server still accepts connections, and would leave the outcome unknown.
-        if self.resend == Resend::IfNotApplied && self.servers.count() > 1 && !caller.has_answered_lately() {
+        if self.resend == Resend::IfNotApplied
+            && self.servers.count() > 1
+            && !caller.has_answered_lately()
+        {
             caller.get("/livez", self.share()).await?;
         }
         let share = self.share();
@@ -288,7 +305,9 @@ impl Attempts<'_> {
         // The last attempt is cut short by the deadline, and explains less than an earlier one.
         let is_last = self.left().is_zero();
         match self.failures.iter_mut().find(|(known, _)| *known == server) {
-            Some((_, known)) if known.rank() > failure.rank() || (is_last && known.rank() == failure.rank()) => {}
+            Some((_, known))
+                if known.rank() > failure.rank() || (is_last && known.rank() == failure.rank()) => {
+            }
             Some((_, known)) => *known = failure,
             None => self.failures.push((server, failure)),
         }
@@ -307,7 +326,9 @@ impl Attempts<'_> {
         let mut failures = std::mem::take(&mut self.failures);
         failures.sort_by_key(|(_, failure)| Reverse(failure.rank()));
         let may_be_applied = failures.iter().any(|(_, failure)| failure.may_be_applied);
-        let causes = Causes::of_all(failures.into_iter().map(|(server, failure)| (server, failure.cause)).collect());
+        let causes = Causes::of_all(
+            failures.into_iter().map(|(server, failure)| (server, failure.cause)).collect(),
+        );
         if may_be_applied { Error::Unknown(causes) } else { Error::NotApplied(causes) }
     }
 
@@ -319,7 +340,8 @@ impl Attempts<'_> {
         if (self.once && self.backoff.all_were_asked(count)) || pause >= self.left() {
             return false;
         }
-        let is_misdirected = self.failures.iter().all(|(_, failure)| failure.cause.is_wrong_cluster());
+        let is_misdirected =
+            self.failures.iter().all(|(_, failure)| failure.cause.is_wrong_cluster());
         if is_misdirected && self.backoff.attempts >= WRONG_CLUSTER_ROUNDS * count {
             return false;
         }
@@ -332,7 +354,11 @@ impl Attempts<'_> {
 /// Returns whether another server, or the same one later, may answer differently.
 pub(super) fn is_temporary(cause: &Cause) -> bool {
     match cause {
-        Cause::Unreachable(_) | Cause::Lost(_) | Cause::TimedOut | Cause::Garbled(_) | Cause::Server(_) => true,
+        Cause::Unreachable(_)
+        | Cause::Lost(_)
+        | Cause::TimedOut
+        | Cause::Garbled(_)
+        | Cause::Server(_) => true,
         Cause::Rejected { code, .. } => match code.row().kind {
             CodeKind::Deferral | CodeKind::Failure => true,
             CodeKind::Refusal | CodeKind::Rejection => false,
@@ -382,7 +408,8 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     fn servers(count: usize) -> Servers {
-        let callers = (1..=count).map(|port| Caller::new(&format!("http://127.0.0.1:{port}")).unwrap());
+        let callers =
+            (1..=count).map(|port| Caller::new(&format!("http://127.0.0.1:{port}")).unwrap());
         Servers::new(callers.collect(), EventHandler::default())
     }
 
@@ -411,9 +438,18 @@ mod tests {
     #[tokio::test]
     async fn a_call_that_may_have_been_applied_is_sent_again_only_if_that_is_safe() {
         let servers = servers(3);
-        assert_eq!(kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(unknown()).await), Some("unknown"));
-        assert_eq!(kind(servers.attempts(LONG, Resend::Always, false).finish(unknown()).await), None);
-        assert_eq!(kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(not_applied()).await), None);
+        assert_eq!(
+            kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(unknown()).await),
+            Some("unknown")
+        );
+        assert_eq!(
+            kind(servers.attempts(LONG, Resend::Always, false).finish(unknown()).await),
+            None
+        );
+        assert_eq!(
+            kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(not_applied()).await),
+            None
+        );
     }
 
     #[tokio::test]
@@ -427,7 +463,11 @@ mod tests {
             }
         };
         let Err(Error::Unknown(causes)) = result else { panic!("{result:?}") };
-        assert_eq!(causes.first(), &Cause::Lost(IoError::other("gone")), "the reason why the result is unknown");
+        assert_eq!(
+            causes.first(),
+            &Cause::Lost(IoError::other("gone")),
+            "the reason why the result is unknown"
+        );
     }
 
     #[tokio::test]
@@ -435,7 +475,9 @@ mod tests {
         let servers = servers(3);
         let mut attempts = servers.attempts(LONG, Resend::UntilRejected, false);
         assert_eq!(attempts.finish::<()>(not_applied()).await, None);
-        let Some(Err(Error::NotApplied(causes))) = attempts.finish::<()>(rejected(Code::NodeBehind)).await else {
+        let Some(Err(Error::NotApplied(causes))) =
+            attempts.finish::<()>(rejected(Code::NodeBehind)).await
+        else {
             panic!("a rejection ends the call")
         };
         assert!(matches!(causes.first(), Cause::Rejected { .. }));
@@ -456,7 +498,11 @@ mod tests {
             result = attempts.finish::<()>(Err(CommandError::NotApplied(cause))).await;
         }
         let Some(Err(Error::NotApplied(causes))) = result else { panic!("{result:?}") };
-        let by_server = causes.by_server().iter().map(|(url, cause)| (url.as_str(), cause.clone())).collect::<Vec<_>>();
+        let by_server = causes
+            .by_server()
+            .iter()
+            .map(|(url, cause)| (url.as_str(), cause.clone()))
+            .collect::<Vec<_>>();
         let expected = [
             ("http://127.0.0.1:2", Cause::Server(FailureReason::NoQuorum)),
             ("http://127.0.0.1:1", refused()),
@@ -468,7 +514,8 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_every_server_would_reject_is_sent_once() {
         let servers = servers(3);
-        let result = servers.attempts(LONG, Resend::Always, false).finish(rejected(Code::TooLarge)).await;
+        let result =
+            servers.attempts(LONG, Resend::Always, false).finish(rejected(Code::TooLarge)).await;
         assert_eq!(kind(result), Some("not applied"));
     }
 
@@ -494,7 +541,10 @@ mod tests {
     async fn after_a_silent_server_the_next_call_begins_at_another() {
         let servers = servers(3);
         let silent = Err(CommandError::Unknown(Cause::TimedOut));
-        assert_eq!(kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(silent).await), Some("unknown"));
+        assert_eq!(
+            kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(silent).await),
+            Some("unknown")
+        );
         assert_eq!(servers.last_good().endpoint, 1);
     }
 
@@ -513,21 +563,33 @@ mod tests {
         let half = Duration::from_secs(30);
         let attempt = servers(3).attempts(all, Resend::Always, false).next().await.unwrap();
         assert!(attempt.timeout <= half && attempt.connect_timeout <= half);
-        assert!(servers(1).attempts(all, Resend::Always, false).next().await.unwrap().timeout > half);
+        assert!(
+            servers(1).attempts(all, Resend::Always, false).next().await.unwrap().timeout > half
+        );
 
         // A call that cannot be sent twice gets all the time, but only at a server that answers.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let several = Servers::new([&url, &url].map(|url| Caller::new(url).unwrap()).into(), EventHandler::default());
+        let several = Servers::new(
+            [&url, &url].map(|url| Caller::new(url).unwrap()).into(),
+            EventHandler::default(),
+        );
         let answer = async {
             let (mut socket, _) = listener.accept().await.unwrap();
             assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
-            socket.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+            socket
+                .write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+                .await
+                .unwrap();
         };
         let attempts = several.attempts(all, Resend::IfNotApplied, false);
         let attempt = tokio::join!(attempts.next(), answer).0.unwrap();
         assert!(attempt.timeout > half && attempt.connect_timeout <= half);
-        several.move_on(several.last_good(), several.after(several.last_good()), MoveReason::Failed);
+        several.move_on(
+            several.last_good(),
+            several.after(several.last_good()),
+            MoveReason::Failed,
+        );
         assert!(several.attempts(SPLIT_MIN, Resend::IfNotApplied, false).next().await.is_err());
     }
 

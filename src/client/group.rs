@@ -3,7 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_api::{Action, EndTime, Entry, Filter, Group as GroupName, LeaseId, Member, Meta, Mode};
+use quorate_api::{
+    Action, EndTime, Entry, Filter, Group as GroupName, LeaseId, Member, Meta, Mode,
+};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -112,7 +114,8 @@ impl Group {
         ttl: Duration,
         may_join_later: bool,
     ) -> Result<HeldMembership, Error> {
-        let publisher = Arc::new(MemberPublisher { group: self.clone(), member, ttl, joined: OnceLock::new() });
+        let publisher =
+            Arc::new(MemberPublisher { group: self.clone(), member, ttl, joined: OnceLock::new() });
         let (sender, mut metas) = watch::channel(meta.clone());
         match publisher.publish(meta).await {
             Ok(()) => {}
@@ -157,7 +160,12 @@ impl MemberPublisher {
                 continue;
             };
             if reported.replace(error.is_transient()) != Some(error.is_transient()) {
-                tracing::warn!(group = %self.group.group, member = %self.member, %error, "cannot join yet; retrying");
+                tracing::warn!(
+                    group = %self.group.group,
+                    member = %self.member,
+                    %error,
+                    "cannot join yet; retrying"
+                );
                 client.servers().events().report(ClientEvent::JoinDelayed(error));
             }
             sleep(RETRY_PAUSE.mul_f64(client.world().jitter(0.5..1.5))).await;
@@ -167,7 +175,8 @@ impl MemberPublisher {
 
     async fn publish(&self, meta: Meta) -> Result<(), Error> {
         let Group { client, group } = &self.group;
-        let join = Action::Join { group: group.clone(), member: self.member.clone(), meta, lease: None };
+        let join =
+            Action::Join { group: group.clone(), member: self.member.clone(), meta, lease: None };
         if let Some((lease, _)) = self.joined.get() {
             return lease.bind(join).await.map(drop);
         }
@@ -201,7 +210,8 @@ impl HeldMembership {
     /// Leaves the group immediately.
     pub async fn leave(mut self) -> Result<EndTime, Error> {
         self.task.shutdown().await;
-        let publisher = Arc::into_inner(self.publisher).expect("the task had the only other reference");
+        let publisher =
+            Arc::into_inner(self.publisher).expect("the task had the only other reference");
         match publisher.joined.into_inner() {
             Some((lease, _)) => lease.close().await,
             None => Ok(EndTime::Before),

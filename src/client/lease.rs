@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Action, EndTime, Entry, Group, Holder, LeaseId, Member, Meta, Mode, Name, Owner};
+use quorate_api::{
+    Action, EndTime, Entry, Group, Holder, LeaseId, Member, Meta, Mode, Name, Owner,
+};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -37,7 +39,11 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Refused`] if the lease has expired, or belongs to another credential.
-    pub async fn resume_membership_lease(&self, id: &LeaseId, ttl: Duration) -> Result<Lease, Error> {
+    pub async fn resume_membership_lease(
+        &self,
+        id: &LeaseId,
+        ttl: Duration,
+    ) -> Result<Lease, Error> {
         LeaseRenewer::resume(self, id, ttl).await.map(Lease::run)
     }
 
@@ -82,7 +88,11 @@ pub(super) struct BoundEntry {
 }
 
 impl Lease {
-    pub(super) async fn start(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
+    pub(super) async fn start(
+        client: &Client,
+        ttl: Duration,
+        recovery: Recovery,
+    ) -> Result<Self, Error> {
         LeaseRenewer::create(client, ttl, recovery).await.map(Self::run)
     }
 
@@ -164,7 +174,9 @@ impl Lease {
     pub async fn release(&self, granted: &GrantedEntry) -> Result<EndTime, Error> {
         let renewer = &self.renewer;
         let Entry { holder, token, .. } = &granted.entry;
-        let Some(state) = renewer.bindings().release(holder) else { return renewer.end(holder, *token).await };
+        let Some(state) = renewer.bindings().release(holder) else {
+            return renewer.end(holder, *token).await;
+        };
         let end_here = async {
             // In `cp` a twin's membership has the token that this one had.
             if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
@@ -257,7 +269,8 @@ impl Lease {
         let mut ids = renewer.id.subscribe();
         loop {
             let lease = ids.borrow_and_update().clone();
-            let client = renewer.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
+            let client =
+                renewer.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
             match renewer.send(&client, &action, &lease).await {
                 Ok(granted) => {
                     let state = renewer.bindings().bind(&granted.entry, action, &lease);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query, Refusal, Reply,
-    Token,
+    Action, Answer, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query,
+    Refusal, Reply, Token,
 };
 
 use super::call::{Call, Resend};
@@ -27,7 +27,11 @@ pub struct CreatedLease {
 impl Client {
     /// Creates a lease. It ends after `ttl` (1 s to 24 h), with everything bound to it, unless it
     /// is kept alive.
-    pub async fn create_lease(&self, id: Option<&LeaseId>, ttl: Duration) -> Result<CreatedLease, Error> {
+    pub async fn create_lease(
+        &self,
+        id: Option<&LeaseId>,
+        ttl: Duration,
+    ) -> Result<CreatedLease, Error> {
         Ok(self.create_lease_at(id, ttl).await?.0.value)
     }
 
@@ -37,7 +41,11 @@ impl Client {
         id: Option<&LeaseId>,
         ttl: Duration,
     ) -> Result<(Reply<CreatedLease>, Position), Error> {
-        let action = Action::CreateLease { lease: id.cloned(), ttl_ms: ttl.as_millis() as u64, credential: None };
+        let action = Action::CreateLease {
+            lease: id.cloned(),
+            ttl_ms: ttl.as_millis() as u64,
+            credential: None,
+        };
         // Always safe to repeat: a lease that nobody knows of binds nothing, and ends by itself.
         let call = Call { resend: Resend::Always, ..Call::execute(self.mode(), &action) };
         let (Reply { value, revision, provenance }, server) = self.call_at(call).await?;
@@ -52,7 +60,11 @@ impl Client {
 
     /// Keeps a lease alive, and asks whether it still holds up to 1,000 tokens. The time in the
     /// reply counts from before this call.
-    pub async fn keep_alive(&self, lease: &LeaseId, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
+    pub async fn keep_alive(
+        &self,
+        lease: &LeaseId,
+        tokens: &[Token],
+    ) -> Result<KeepAliveReply, Error> {
         self.call(Call::keep_alive(self.mode(), lease, tokens, &[])).await?.map_err(Error::refused)
     }
 
@@ -62,10 +74,16 @@ impl Client {
     }
 
     /// Returns a live lease, with a page of the entries bound to it.
-    pub async fn lease_status(&self, lease: impl IntoIdent<LeaseId>, page: Page) -> Result<Option<LeaseStatus>, Error> {
+    pub async fn lease_status(
+        &self,
+        lease: impl IntoIdent<LeaseId>,
+        page: Page,
+    ) -> Result<Option<LeaseStatus>, Error> {
         match self.query(&Query::Lease { lease: ident(lease)?, page }).await?.value {
             Answer::Lease(status) => Ok(Some(status)),
-            Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => Ok(None),
+            Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => {
+                Ok(None)
+            }
             other => Err(unexpected_answer(other)),
         }
     }
@@ -74,7 +92,9 @@ impl Client {
     pub async fn leases(&self, page: Page) -> Result<ListPage<LeaseInfo>, Error> {
         let reply = self.query(&Query::Leases { page, of: None }).await?;
         match reply.value {
-            Answer::Leases { leases, next } => Ok(ListPage { items: leases, next, revision: reply.revision }),
+            Answer::Leases { leases, next } => {
+                Ok(ListPage { items: leases, next, revision: reply.revision })
+            }
             other => Err(unexpected_answer(other)),
         }
     }

@@ -71,7 +71,8 @@ async fn follow(mut watch: Watch, sender: &watch::Sender<CopyState>) -> Error {
     let mut has_changed = false;
     loop {
         // All changes that have arrived are applied first, so that a burst costs only one copy.
-        let update = if has_changed { watch.next().now_or_never() } else { Some(watch.next().await) };
+        let update =
+            if has_changed { watch.next().now_or_never() } else { Some(watch.next().await) };
         match update {
             None => {
                 sender.send_replace(Some(Ok(watch.entries().cloned().collect())));
@@ -84,7 +85,9 @@ async fn follow(mut watch: Watch, sender: &watch::Sender<CopyState>) -> Error {
             }
             Some(Ok(_)) => {}
             Some(Err(WatchError::Rejected(causes))) => return Error::Unanswered(causes),
-            Some(Err(WatchError::Compacted { .. })) => unreachable!("the watch has asked for no position"),
+            Some(Err(WatchError::Compacted { .. })) => {
+                unreachable!("the watch has asked for no position")
+            }
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_api::sse::SentEvent;
 use quorate_api::{
-    CodeKind, DecodeError, GapBody, Group, IdentError, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, Mode, Name,
-    Owner, Recipient, Token,
+    CodeKind, DecodeError, GapBody, Group, IdentError, InboxMessage, InboxMessageBody,
+    MESSAGE_LEN_MAX, Mode, Name, Owner, Recipient, Token,
 };
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -40,7 +40,11 @@ impl Client {
     /// println!("delivered to {inboxes} inboxes");
     /// # Ok(()) }
     /// ```
-    pub async fn send(&self, name: impl IntoIdent<Name>, message: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
+    pub async fn send(
+        &self,
+        name: impl IntoIdent<Name>,
+        message: &(impl Serialize + ?Sized),
+    ) -> Result<u64, Error> {
         self.send_message(Recipient::Name(ident(name)?), message).await
     }
 
@@ -54,7 +58,11 @@ impl Client {
         self.send_message(Recipient::Group(ident(group)?), message).await
     }
 
-    async fn send_message(&self, to: Recipient, message: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
+    async fn send_message(
+        &self,
+        to: Recipient,
+        message: &(impl Serialize + ?Sized),
+    ) -> Result<u64, Error> {
         let message = to_json(message)?;
         self.call(Call::message(self.mode(), &to, &message)).await?.map_err(Error::refused)
     }
@@ -69,8 +77,8 @@ impl Client {
 
 fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentError> {
     const WHAT: &str = "a message";
-    let message =
-        to_raw_value(message).map_err(|_| IdentError::Malformed { what: WHAT, why: "has to be writable as JSON" })?;
+    let message = to_raw_value(message)
+        .map_err(|_| IdentError::Malformed { what: WHAT, why: "has to be writable as JSON" })?;
     match message.get().len() {
         0..=MESSAGE_LEN_MAX => Ok(message),
         len => Err(IdentError::TooLong { what: WHAT, len, max: MESSAGE_LEN_MAX }),
@@ -147,7 +155,9 @@ impl Inbox {
             }
             let mode = self.stream.client().mode();
             let event = self.stream.next().await;
-            match event.and_then(|event| read(mode, &event).map_err(|why| Cause::Garbled(why.to_string()))) {
+            match event
+                .and_then(|event| read(mode, &event).map_err(|why| Cause::Garbled(why.to_string())))
+            {
                 Ok(Some(event)) => {
                     self.stream.reset_backoff();
                     return Ok(event);
@@ -183,7 +193,9 @@ impl Inbox {
                 Ok(())
             }
             Err(cause) => match &cause {
-                Cause::Rejected { code, .. } if matches!(code.row().kind, CodeKind::Rejection | CodeKind::Refusal) => {
+                Cause::Rejected { code, .. }
+                    if matches!(code.row().kind, CodeKind::Rejection | CodeKind::Refusal) =>
+                {
                     Err(Error::Unanswered(self.stream.causes(cause)))
                 }
                 _ => {
@@ -205,7 +217,8 @@ impl Inbox {
 fn read(mode: Mode, event: &SentEvent) -> Result<Option<InboxUpdate>, DecodeError> {
     Ok(Some(match event.event.as_str() {
         "message" => {
-            let InboxMessageBody { name, group, token, message } = serde_json::from_str(&event.data)?;
+            let InboxMessageBody { name, group, token, message } =
+                serde_json::from_str(&event.data)?;
             let to = match (name, group) {
                 (Some(name), None) => Recipient::Name(name.parse()?),
                 (None, Some(group)) => Recipient::Group(group.parse()?),
@@ -232,7 +245,13 @@ mod tests {
     fn only_json_that_is_short_enough_is_a_message() {
         assert_eq!(to_json("a").unwrap().get(), "\"a\"");
         assert_eq!(to_json(&"x".repeat(MESSAGE_LEN_MAX - 2)).unwrap().get().len(), MESSAGE_LEN_MAX);
-        assert!(matches!(to_json(&"x".repeat(MESSAGE_LEN_MAX - 1)), Err(IdentError::TooLong { .. })));
-        assert!(matches!(to_json(&BTreeMap::from([(vec![1], 2)])), Err(IdentError::Malformed { .. })));
+        assert!(matches!(
+            to_json(&"x".repeat(MESSAGE_LEN_MAX - 1)),
+            Err(IdentError::TooLong { .. })
+        ));
+        assert!(matches!(
+            to_json(&BTreeMap::from([(vec![1], 2)])),
+            Err(IdentError::Malformed { .. })
+        ));
     }
 }

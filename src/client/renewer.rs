@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::{
-    Action, Answer, Condition, EndTime, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId,
-    Mode, Page, Query, Refusal, Reply, Token, TokenDigest,
+    Action, Answer, Condition, EndTime, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX,
+    KeepAliveReply, LeaseId, Mode, Page, Query, Refusal, Reply, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -119,8 +119,13 @@ impl LeaseRenewer {
         // A server that is cut off would grant names that others have, and nobody would see them.
         if let Some((unsure, standing)) = new.unsure_server
             && client.servers().may_delay_call()
-            && let Some(better) =
-                search::find_better(client.servers(), unsure, standing, BRIEF_SEARCH_TIMEOUT.min(left())).await
+            && let Some(better) = search::find_better(
+                client.servers(),
+                unsure,
+                standing,
+                BRIEF_SEARCH_TIMEOUT.min(left()),
+            )
+            .await
         {
             client.servers().move_on(unsure, better, MoveReason::Unsure);
             // The other lease binds nothing, and ends by itself.
@@ -134,7 +139,11 @@ impl LeaseRenewer {
         let sent = client.world().now();
         let reply = client.keep_alive(id, &[]).await?;
         let validity = LeaseValidity::new(sent, Duration::from_millis(reply.expires_in_ms));
-        Ok(Self::of(client, NewLease { id: id.clone(), ttl, validity, unsure_server: None }, Recovery::BindAgain))
+        Ok(Self::of(
+            client,
+            NewLease { id: id.clone(), ttl, validity, unsure_server: None },
+            Recovery::BindAgain,
+        ))
     }
 
     fn of(client: &Client, new: NewLease, recovery: Recovery) -> Self {
@@ -187,7 +196,12 @@ impl LeaseRenewer {
 
     /// Sends a command that binds an entry to a lease. A name that one of this client's former
     /// leases still has is handed over.
-    pub async fn send(&self, client: &Client, action: &Action, to: &LeaseId) -> Result<GrantedEntry, Error> {
+    pub async fn send(
+        &self,
+        client: &Client,
+        action: &Action,
+        to: &LeaseId,
+    ) -> Result<GrantedEntry, Error> {
         let begun = client.world().now();
         let mut action = action.clone();
         if let Action::Register { lease, .. } | Action::Join { lease, .. } = &mut action {
@@ -198,9 +212,13 @@ impl LeaseRenewer {
             Some(Refusal::NameTaken { current })
                 if current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) =>
             {
-                let client =
-                    client.with_timeout(client.options().timeout.saturating_sub(client.world().now().since(begun)));
-                client.execute(&action.with_condition(Condition::Token(current.token))).await.and_then(granted)
+                let client = client.with_timeout(
+                    client.options().timeout.saturating_sub(client.world().now().since(begun)),
+                );
+                client
+                    .execute(&action.with_condition(Condition::Token(current.token)))
+                    .await
+                    .and_then(granted)
             }
             _ => result,
         }
@@ -233,7 +251,9 @@ impl LeaseRenewer {
     }
 
     fn retry_pause(&self) -> Duration {
-        (self.ttl / RETRY_SHARE).clamp(RETRY_MIN, RETRY_MAX).mul_f64(self.client.world().jitter(0.5..1.0))
+        (self.ttl / RETRY_SHARE)
+            .clamp(RETRY_MIN, RETRY_MAX)
+            .mul_f64(self.client.world().jitter(0.5..1.0))
     }
 }
 
@@ -306,13 +326,15 @@ impl LeaseRenewer {
         let id = self.id();
         let seen = self.bindings().seen();
         let client = self.client.with_timeout(self.client.options().timeout.min(self.remaining()));
-        let (reply, server) = client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
+        let (reply, server) =
+            client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
         let standing = Standing::of(&reply.provenance);
         if standing > Standing::NoMajority {
             client.servers().note_majority(server);
         }
-        self.unsure_server
-            .send_replace((standing < Standing::Sure && reply.value.is_ok()).then_some((server, standing)));
+        self.unsure_server.send_replace(
+            (standing < Standing::Sure && reply.value.is_ok()).then_some((server, standing)),
+        );
         match reply.value {
             Ok(reply) => {
                 self.change_bindings(|bindings| bindings.learn(&reply));
@@ -321,7 +343,11 @@ impl LeaseRenewer {
             Err(refusal) => {
                 if self.is_final(&refusal, server, standing).await {
                     let is_unknown = client.mode() == Mode::Ap && refusal == Refusal::LeaseUnknown;
-                    self.validity().lose(if is_unknown { LeaseLoss::Unknown } else { LeaseLoss::Ended });
+                    self.validity().lose(if is_unknown {
+                        LeaseLoss::Unknown
+                    } else {
+                        LeaseLoss::Ended
+                    });
                 }
                 Err(Error::refused(refusal))
             }
@@ -337,19 +363,21 @@ impl LeaseRenewer {
             (Mode::Ap, Recovery::Never, Refusal::LeaseUnknown) => {
                 let is_any_sure = AtomicBool::new(standing == Standing::Sure);
                 let reason = |reply: &Reply<Answer>| {
-                    is_any_sure.fetch_or(Standing::of(&reply.provenance) == Standing::Sure, Relaxed);
+                    is_any_sure
+                        .fetch_or(Standing::of(&reply.provenance) == Standing::Sure, Relaxed);
                     has_lease(reply).then_some(MoveReason::LeaseUnknown)
                 };
                 !self.move_on(server, reason).await && is_any_sure.load(Relaxed)
             }
             // The new lease should be at a server that others see, and the old one may live there.
             (Mode::Ap, Recovery::BindAgain, _) if standing < Standing::Sure => {
-                let reason = |reply: &Reply<Answer>| match Standing::of(&reply.provenance).cmp(&standing) {
-                    Ordering::Greater => Some(MoveReason::Unsure),
-                    Ordering::Equal => has_lease(reply).then_some(MoveReason::LeaseUnknown),
-                    // The server that the client has just left still has the lease.
-                    Ordering::Less => None,
-                };
+                let reason =
+                    |reply: &Reply<Answer>| match Standing::of(&reply.provenance).cmp(&standing) {
+                        Ordering::Greater => Some(MoveReason::Unsure),
+                        Ordering::Equal => has_lease(reply).then_some(MoveReason::LeaseUnknown),
+                        // The server that the client has just left still has the lease.
+                        Ordering::Less => None,
+                    };
                 !self.move_on(server, reason).await
             }
             _ => true,
@@ -372,7 +400,10 @@ impl LeaseRenewer {
             if is_full {
                 // The lost lease may have survived an outage, and then its members stay listed
                 // until there is room (protocol H2). The client no longer relies on it.
-                let _ = self.client.call(Call::keep_alive(self.client.mode(), &self.id(), &[], &[])).await;
+                let _ = self
+                    .client
+                    .call(Call::keep_alive(self.client.mode(), &self.id(), &[], &[]))
+                    .await;
             }
             sleep(self.retry_pause()).await;
         };
@@ -394,7 +425,8 @@ impl LeaseRenewer {
             // A lease that is never replaced would end at a server that does not have it.
             let reason = |reply: &Reply<Answer>| {
                 let may_move = self.recovery == Recovery::BindAgain || has_lease(reply);
-                (Standing::of(&reply.provenance) > standing && may_move).then_some(MoveReason::Unsure)
+                (Standing::of(&reply.provenance) > standing && may_move)
+                    .then_some(MoveReason::Unsure)
             };
             if self.move_on(unsure, reason).await {
                 self.renew_now.notify_one();
@@ -408,13 +440,21 @@ impl LeaseRenewer {
 
     /// Asks the other servers about the lease, and moves to the first one whose answer gives a
     /// reason to. Returns whether there was one.
-    async fn move_on(&self, from: Position, reason: impl Fn(&Reply<Answer>) -> Option<MoveReason>) -> bool {
+    async fn move_on(
+        &self,
+        from: Position,
+        reason: impl Fn(&Reply<Answer>) -> Option<MoveReason>,
+    ) -> bool {
         // Not a keep-alive, which would start a timer at every server.
         let query = Query::Lease { lease: self.id(), page: Page { limit: 1, ..Page::default() } };
         let servers = self.client.servers();
         let options = CallOptions::with_timeout(SEARCH_TIMEOUT.min(self.remaining()));
-        let found = search::ask_others(servers, from, &query, &options, |reply| reason(reply).is_some()).await;
-        let Some((reason, to)) = found.and_then(|(reply, to)| Some((reason(&reply)?, to))) else { return false };
+        let found =
+            search::ask_others(servers, from, &query, &options, |reply| reason(reply).is_some())
+                .await;
+        let Some((reason, to)) = found.and_then(|(reply, to)| Some((reason(&reply)?, to))) else {
+            return false;
+        };
         servers.move_on(from, to, reason);
         true
     }
@@ -431,7 +471,11 @@ impl LeaseRenewer {
         loop {
             self.renewed.notified().await;
             while let Err(error) = self.repair().await {
-                tracing::debug!(lease = %self.id(), %error, "the entries of a lease were not repaired");
+                tracing::debug!(
+                    lease = %self.id(),
+                    %error,
+                    "the entries of a lease were not repaired"
+                );
                 if lacks_lease(&error) {
                     self.renew_now.notify_one();
                 }
@@ -455,7 +499,9 @@ impl LeaseRenewer {
             match repairs.next().await {
                 None => break,
                 // An entry that the credential no longer allows must not keep the others out.
-                Some(Err(error)) if !error.cause().is_some_and(Cause::is_rejected_by_cluster) => return Err(error),
+                Some(Err(error)) if !error.cause().is_some_and(Cause::is_rejected_by_cluster) => {
+                    return Err(error);
+                }
                 Some(_) => {}
             }
         }
@@ -481,9 +527,13 @@ impl LeaseRenewer {
             return Ok(());
         }
         match self.send(&self.client, &action, lease).await {
-            Ok(granted) => self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease)),
+            Ok(granted) => {
+                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
+            }
             Err(error) => {
-                let Some(Refusal::NameTaken { current }) = error.refusal() else { return Err(error) };
+                let Some(Refusal::NameTaken { current }) = error.refusal() else {
+                    return Err(error);
+                };
                 // The owner may have registered the name with the next lease meanwhile.
                 if current.lease != Some(self.id()) {
                     self.give_up(&holder, current).await;

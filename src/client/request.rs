@@ -7,8 +7,8 @@ use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Condition, Consistency, Filter, Group, Member, Mode, Name, NameSelection, Owner, PAGE_LIMIT_DEFAULT, Page,
-    Query, Token, WatchFrom, WatchRequest, lease, write,
+    Action, Condition, Consistency, Filter, Group, Member, Mode, Name, NameSelection, Owner,
+    PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, lease, write,
 };
 use serde::Serialize;
 
@@ -42,7 +42,12 @@ fn server_timeout_ms(timeout: Duration) -> u64 {
 }
 
 /// Makes a request that belongs to no mode. `path` ends where a parameter may follow.
-pub fn plain(method: Method, path: &str, body: Option<&impl Serialize>, timeout: Duration) -> PreparedRequest {
+pub fn plain(
+    method: Method,
+    path: &str,
+    body: Option<&impl Serialize>,
+    timeout: Duration,
+) -> PreparedRequest {
     let path = format!("{path}timeout_ms={}", server_timeout_ms(timeout));
     let body = body.map(|body| write::bytes(256, body)).unwrap_or_default();
     PreparedRequest { method, path, headers: Vec::new(), body }
@@ -58,7 +63,9 @@ pub fn command(mode: Mode, action: &Action, options: &CallOptions) -> PreparedRe
         Action::Join { group, member, meta, lease } => {
             (Method::PUT, member_path(mode, group, member), write::join(meta, lease.as_ref()))
         }
-        Action::Leave { group, member, .. } => (Method::DELETE, member_path(mode, group, member), Vec::new()),
+        Action::Leave { group, member, .. } => {
+            (Method::DELETE, member_path(mode, group, member), Vec::new())
+        }
         Action::CreateLease { lease, ttl_ms, .. } => {
             (Method::POST, format!("/v1/{mode}/leases"), lease::create(lease.as_ref(), *ttl_ms))
         }
@@ -77,7 +84,9 @@ pub fn command(mode: Mode, action: &Action, options: &CallOptions) -> PreparedRe
             Condition::Present => headers.push((IF_MATCH, "*".to_owned())),
             Condition::Absent => headers.push((IF_NONE_MATCH, "*".to_owned())),
         },
-        Action::Unregister { token, .. } | Action::Leave { token, .. } => push_token(&mut path, *token),
+        Action::Unregister { token, .. } | Action::Leave { token, .. } => {
+            push_token(&mut path, *token)
+        }
         Action::Join { .. } | Action::CreateLease { .. } | Action::RevokeLease { .. } => {}
     }
     if mode == Mode::Cp && !options.forward {
@@ -93,15 +102,22 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
         Query::Whereis { name, .. } => name_path(mode, name),
         Query::Names { .. } => format!("/v1/{mode}/names"),
         Query::Membership { group, member, .. } => member_path(mode, group, member),
-        Query::Members { group, .. } => format!("/v1/{mode}/groups/{}/members", quote(group.as_str())),
+        Query::Members { group, .. } => {
+            format!("/v1/{mode}/groups/{}/members", quote(group.as_str()))
+        }
         Query::Groups { .. } => format!("/v1/{mode}/groups"),
         Query::Lease { lease, .. } => format!("/v1/{mode}/leases/{}", quote(lease.as_str())),
         Query::Leases { .. } => format!("/v1/{mode}/leases"),
     };
     push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
     match query {
-        Query::Whereis { token, .. } | Query::Membership { token, .. } => push_token(&mut path, *token),
-        Query::Names { page } | Query::Groups { page } | Query::Lease { page, .. } | Query::Leases { page, .. } => {
+        Query::Whereis { token, .. } | Query::Membership { token, .. } => {
+            push_token(&mut path, *token)
+        }
+        Query::Names { page }
+        | Query::Groups { page }
+        | Query::Lease { page, .. }
+        | Query::Leases { page, .. } => {
             push_page(&mut path, page);
             if !page.prefix.is_empty() {
                 push(&mut path, "&prefix", quote(&page.prefix));
@@ -116,7 +132,10 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
     }
     push_consistency(&mut path, options);
     let has_hidden = match query {
-        Query::Whereis { .. } | Query::Names { .. } | Query::Membership { .. } | Query::Members { .. } => true,
+        Query::Whereis { .. }
+        | Query::Names { .. }
+        | Query::Membership { .. }
+        | Query::Members { .. } => true,
         Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => false,
     };
     if options.include_hidden && has_hidden && mode == Mode::Ap {
@@ -129,7 +148,12 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
 }
 
 /// Makes the request of a change check.
-pub fn changed(mode: Mode, names: &NameSelection, since: Option<&str>, options: &CallOptions) -> PreparedRequest {
+pub fn changed(
+    mode: Mode,
+    names: &NameSelection,
+    since: Option<&str>,
+    options: &CallOptions,
+) -> PreparedRequest {
     let mut path = format!("/v1/{mode}/changed");
     push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
     match names {
@@ -157,7 +181,10 @@ pub fn post(mode: Mode, mut path: String, body: Vec<u8>, options: &CallOptions) 
 
 pub fn inbox(mode: Mode, owner: &Owner, timeout: Duration) -> PreparedRequest {
     let owner = quote(owner.as_str());
-    PreparedRequest::get(format!("/v1/{mode}/inbox/{owner}?timeout_ms={}", server_timeout_ms(timeout)))
+    PreparedRequest::get(format!(
+        "/v1/{mode}/inbox/{owner}?timeout_ms={}",
+        server_timeout_ms(timeout)
+    ))
 }
 
 pub fn watch(mode: Mode, watch: &WatchRequest, timeout: Duration) -> PreparedRequest {

@@ -3,8 +3,8 @@
 
 use hyper::HeaderMap;
 use quorate_api::{
-    Action, Answer, Certainty, Code, DecodeError, FailureReason, Mode, Outcome, Provenance, Query, ReceivedProblem,
-    Refusal, Reply, Revision, header, read,
+    Action, Answer, Certainty, Code, DecodeError, FailureReason, Mode, Outcome, Provenance, Query,
+    ReceivedProblem, Refusal, Reply, Revision, header, read,
 };
 use serde::de::DeserializeOwned;
 
@@ -12,7 +12,11 @@ use super::connection::Response;
 use super::error::{Cause, CommandError};
 
 /// Reads the outcome of a command.
-pub fn outcome(mode: Mode, action: &Action, response: &Response) -> Result<Reply<Outcome>, CommandError> {
+pub fn outcome(
+    mode: Mode,
+    action: &Action,
+    response: &Response,
+) -> Result<Reply<Outcome>, CommandError> {
     let Reply { value, revision, provenance } =
         result(mode, response, |body| read::outcome(mode, action, response.status, body))?;
     Ok(Reply { value: value.unwrap_or_else(Outcome::Refused), revision, provenance })
@@ -56,7 +60,8 @@ pub fn answer(mode: Mode, query: &Query, response: &Response) -> Result<Reply<An
 /// Reads the response to a request that belongs to no mode.
 pub fn plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
     if response.status < 300 {
-        return serde_json::from_slice(&response.body).map_err(|why| unreadable(response, &why.into()));
+        return serde_json::from_slice(&response.body)
+            .map_err(|why| unreadable(response, &why.into()));
     }
     // No token or revision is in such a problem, so any mode will do.
     Err(failure(Mode::Cp, response))
@@ -120,7 +125,8 @@ fn reply<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause
     let provenance = Provenance {
         peers: share(header::PEERS),
         is_sure: text(&response.headers, header::SURE).and_then(|text| text.parse().ok()),
-        staleness_ms: text(&response.headers, header::STALENESS_MS).and_then(|text| text.parse().ok()),
+        staleness_ms: text(&response.headers, header::STALENESS_MS)
+            .and_then(|text| text.parse().ok()),
         acks: share(header::ACKS),
     };
     Ok(Reply { value, revision, provenance })

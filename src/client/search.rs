@@ -33,7 +33,9 @@ impl Standing {
         match (provenance.is_sure, provenance.peers) {
             (None | Some(true), _) => Self::Sure,
             // The server counts, too, but is not among its peers.
-            (Some(false), Some((reached, peers))) if reached < peers.div_ceil(2) => Self::NoMajority,
+            (Some(false), Some((reached, peers))) if reached < peers.div_ceil(2) => {
+                Self::NoMajority
+            }
             (Some(false), _) => Self::Unsure,
         }
     }
@@ -53,7 +55,10 @@ pub(super) async fn ask_one(
 ) -> Option<Reply<Answer>> {
     let deadline = Instant::now() + options.timeout;
     let caller = servers.caller(at, deadline).await.ok()?;
-    let options = CallOptions { timeout: deadline.saturating_duration_since(Instant::now()), ..options.clone() };
+    let options = CallOptions {
+        timeout: deadline.saturating_duration_since(Instant::now()),
+        ..options.clone()
+    };
     caller.call(Call::query(Mode::Ap, query), &options).await.ok()
 }
 
@@ -86,5 +91,7 @@ pub(super) async fn find_better(
     timeout: Duration,
 ) -> Option<Position> {
     let is_better = |reply: &Reply<Answer>| Standing::of(&reply.provenance) > than;
-    ask_others(servers, except, &probe(), &CallOptions::with_timeout(timeout), is_better).await.map(|(_, at)| at)
+    ask_others(servers, except, &probe(), &CallOptions::with_timeout(timeout), is_better)
+        .await
+        .map(|(_, at)| at)
 }

@@ -56,7 +56,14 @@ impl EventStream {
             ResponseStart::Stream(body) => {
                 let decoder = Decoder::new(event_len_max);
                 let now = Instant::now();
-                Ok(Self { body, decoder, last_heard: now, probed: None, last_probe: now, probe: JoinSet::new() })
+                Ok(Self {
+                    body,
+                    decoder,
+                    last_heard: now,
+                    probed: None,
+                    last_probe: now,
+                    probe: JoinSet::new(),
+                })
             }
             ResponseStart::Whole(whole) => Err(response::failure(mode, &whole)),
         }
@@ -65,7 +72,9 @@ impl EventStream {
     /// Returns the next event. An error ends the stream. May be cancelled without loss.
     async fn next(&mut self) -> Result<SentEvent, Cause> {
         loop {
-            if let Some(event) = self.decoder.next_event().map_err(|why| Cause::Garbled(why.to_string()))? {
+            if let Some(event) =
+                self.decoder.next_event().map_err(|why| Cause::Garbled(why.to_string()))?
+            {
                 return Ok(event);
             }
             let piece = self.next_piece().await?;
@@ -119,7 +128,12 @@ pub struct ServerWatch {
 
 impl Caller {
     /// Begins a watch. The timeout is for the beginning alone.
-    pub async fn watch(&self, mode: Mode, watch: &WatchRequest, timeout: Duration) -> Result<ServerWatch, Cause> {
+    pub async fn watch(
+        &self,
+        mode: Mode,
+        watch: &WatchRequest,
+        timeout: Duration,
+    ) -> Result<ServerWatch, Cause> {
         let prepared = request::watch(mode, watch, timeout);
         let stream = EventStream::open(self, mode, prepared, timeout, WATCH_EVENT_LEN_MAX).await?;
         Ok(ServerWatch { mode, stream })
@@ -196,7 +210,8 @@ impl FailoverStream {
         let deadline = Instant::now() + self.client.options().timeout;
         let caller = self.client.servers().caller(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let stream = EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?;
+        let stream =
+            EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?;
         self.stream = Some(EventStream { probed: Some(caller), ..stream });
         Ok(())
     }
@@ -204,7 +219,9 @@ impl FailoverStream {
     /// Returns the next event. After an error, call [`FailoverStream::change_server`]. May be
     /// cancelled without loss.
     pub async fn next(&mut self) -> Result<SentEvent, Cause> {
-        let Some(stream) = &mut self.stream else { return Err(Cause::Lost(IoError::other("there is no stream"))) };
+        let Some(stream) = &mut self.stream else {
+            return Err(Cause::Lost(IoError::other("there is no stream")));
+        };
         tokio::select! {
             event = stream.next() => event,
             Some(Ok(sure)) = self.search.join_next() => {
@@ -232,7 +249,8 @@ impl FailoverStream {
                 let reply = search::ask_one(servers, here, &probe, &options).await;
                 let standing = reply.map(|reply| Standing::of(&reply.provenance));
                 if standing.is_some_and(|standing| standing < Standing::Sure)
-                    && let Some(sure) = search::find_better(servers, here, Standing::Unsure, SEARCH_TIMEOUT).await
+                    && let Some(sure) =
+                        search::find_better(servers, here, Standing::Unsure, SEARCH_TIMEOUT).await
                 {
                     return sure;
                 }
@@ -288,7 +306,8 @@ impl FailoverStream {
             return;
         }
         self.server = self.client.servers().after(self.server);
-        self.not_before = Instant::now() + self.backoff.next(self.client.servers().count(), self.client.world());
+        self.not_before =
+            Instant::now() + self.backoff.next(self.client.servers().count(), self.client.world());
     }
 
     /// Returns whether to report an interruption: once, and only after every server has failed.

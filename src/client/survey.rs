@@ -54,7 +54,9 @@ impl Client {
             grace: grace.min(options.timeout),
             first_response: SetOnce::new(),
         };
-        join_all(self.servers().endpoints().map(|endpoint| survey.ask_endpoint(endpoint))).await.concat()
+        join_all(self.servers().endpoints().map(|endpoint| survey.ask_endpoint(endpoint)))
+            .await
+            .concat()
     }
 }
 
@@ -85,7 +87,11 @@ impl ClusterSurvey<'_> {
 
         let mut requests = Vec::new();
         for address in addresses.iter() {
-            let server = if addresses.len() == 1 { url.to_owned() } else { format!("{url} at {}", address.ip()) };
+            let server = if addresses.len() == 1 {
+                url.to_owned()
+            } else {
+                format!("{url} at {}", address.ip())
+            };
             requests.push(self.ask_server(endpoint.at_address(*address), server));
         }
         join_all(requests).await
@@ -95,9 +101,13 @@ impl ClusterSurvey<'_> {
         let Call { request, read, resend, target, token } = Call::cluster();
         let read = Box::new(move |whole: &Response| Ok((response::cluster_id(whole), read(whole))));
         let asking = async {
-            let ready =
-                if self.requires_ready { Some(caller.call(Call::ready(None), self.options).await?) } else { None };
-            let (header, status) = caller.call(Call { request, read, resend, target, token }, self.options).await?;
+            let ready = if self.requires_ready {
+                Some(caller.call(Call::ready(None), self.options).await?)
+            } else {
+                None
+            };
+            let (header, status) =
+                caller.call(Call { request, read, resend, target, token }, self.options).await?;
             match (ready, &status) {
                 (Some(ready), Ok(ClusterStatus { node, .. })) if ready.node != *node => {
                     Err(Cause::Garbled("different servers respond at this address".into()))
@@ -119,7 +129,8 @@ impl ClusterSurvey<'_> {
 
     /// Runs a step until the deadline or the end of the grace period, whichever comes first.
     async fn limit<T>(&self, step: impl Future<Output = Result<T, Cause>>) -> Result<T, Cause> {
-        let grace_ended = async { sleep_until(*self.first_response.wait().await + self.grace).await };
+        let grace_ended =
+            async { sleep_until(*self.first_response.wait().await + self.grace).await };
         tokio::select! {
             biased;
             result = step => result,

@@ -117,7 +117,8 @@ impl LeaseValidity {
     /// Returns when to send the next keep-alive. `jitter`, between 0 and 1, spreads those of many
     /// clients.
     pub fn next_keep_alive(&self, jitter: f64) -> BootInstant {
-        self.renewed.plus((self.ttl / KEEP_ALIVES).min(KEEP_ALIVE_PERIOD_MAX).mul_f64(0.8 + 0.2 * jitter))
+        self.renewed
+            .plus((self.ttl / KEEP_ALIVES).min(KEEP_ALIVE_PERIOD_MAX).mul_f64(0.8 + 0.2 * jitter))
     }
 }
 
@@ -176,7 +177,11 @@ mod tests {
     }
 
     prop_compose! {
-        fn round()(pause in 0..6_000u64, there in 0..4_000u64, back in proptest::option::of(0..4_000u64)) -> Round {
+        fn round()(
+            pause in 0..6_000u64,
+            there in 0..4_000u64,
+            back in proptest::option::of(0..4_000u64),
+        ) -> Round {
             Round { pause, there, back }
         }
     }

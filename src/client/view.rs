@@ -50,7 +50,9 @@ impl WatchView {
     /// Takes a change from the server. Returns the change to report, if any.
     pub fn apply(&mut self, change: Change, is_unsure: bool) -> Option<Change> {
         match &change {
-            Change::Registered { entry, .. } | Change::Updated { entry, .. } | Change::Joined { entry } => {
+            Change::Registered { entry, .. }
+            | Change::Updated { entry, .. }
+            | Change::Joined { entry } => {
                 let key = ViewKey::of(entry);
                 let is_back = self.held_back.remove(&key);
                 match self.entries.insert(key, entry.clone()) {
@@ -64,7 +66,10 @@ impl WatchView {
             }
             Change::Ended { entry, reason } | Change::Left { entry, reason } => {
                 let key = ViewKey::of(entry);
-                if is_unsure && *reason == EndReason::LeaseExpired && self.entries.contains_key(&key) {
+                if is_unsure
+                    && *reason == EndReason::LeaseExpired
+                    && self.entries.contains_key(&key)
+                {
                     self.held_back.insert(key);
                     return None;
                 }
@@ -90,10 +95,13 @@ impl WatchView {
 
     /// Ends the entries that were held back, because a sure server lacks them.
     pub fn release(&mut self) -> Vec<Change> {
-        let gone = std::mem::take(&mut self.held_back).into_iter().filter_map(|key| self.entries.remove(&key));
+        let gone = std::mem::take(&mut self.held_back)
+            .into_iter()
+            .filter_map(|key| self.entries.remove(&key));
         let changes = gone.map(|entry| {
             // The true reason may have been missed. This is the likely one.
-            let reason = if entry.lease.is_some() { EndReason::LeaseExpired } else { EndReason::Given };
+            let reason =
+                if entry.lease.is_some() { EndReason::LeaseExpired } else { EndReason::Given };
             match entry.holder {
                 Holder::Owner(..) => Change::Ended { entry, reason },
                 Holder::Member(..) => Change::Left { entry, reason },
@@ -106,7 +114,11 @@ impl WatchView {
 /// Returns the change that leads from one entry of a key to another, if they differ.
 fn difference(before: Option<Entry>, entry: Entry) -> Option<Change> {
     let is_same_grant = before.as_ref().is_some_and(|before| before.token == entry.token);
-    if is_same_grant && before.as_ref().is_some_and(|before| before.meta == entry.meta && before.lease == entry.lease) {
+    if is_same_grant
+        && before
+            .as_ref()
+            .is_some_and(|before| before.meta == entry.meta && before.lease == entry.lease)
+    {
         return None;
     }
     Some(match (&entry.holder, before.map(Box::new)) {
@@ -145,11 +157,20 @@ mod tests {
 
     #[test]
     fn only_the_differences_of_a_state_are_reported() {
-        let mut view = WatchView::new([owner("a", 1), member("same", 2), member("back", 3), member("gone", 4)]);
-        let changes = view.compare([owner("b", 5), member("same", 2), member("back", 6), member("new", 7)]);
+        let mut view = WatchView::new([
+            owner("a", 1),
+            member("same", 2),
+            member("back", 3),
+            member("gone", 4),
+        ]);
+        let changes =
+            view.compare([owner("b", 5), member("same", 2), member("back", 6), member("new", 7)]);
         let expected = [
             Change::Registered { entry: owner("b", 5), previous: Some(Box::new(owner("a", 1))) },
-            Change::Updated { entry: member("back", 6), previous: Some(Box::new(member("back", 3))) },
+            Change::Updated {
+                entry: member("back", 6),
+                previous: Some(Box::new(member("back", 3))),
+            },
             Change::Joined { entry: member("new", 7) },
         ];
         assert_eq!(changes, expected);

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_api::{
-    Change, ChangeSet, Code, CodeKind, Entry, Filter, Holder, Meta, Mode, Position, WatchEvent, WatchFrom,
-    WatchMessage, WatchRequest,
+    Change, ChangeSet, Code, CodeKind, Entry, Filter, Holder, Meta, Mode, Position, WatchEvent,
+    WatchFrom, WatchMessage, WatchRequest,
 };
 
 use super::client::Client;
@@ -138,7 +138,13 @@ impl Watch {
     /// is none in the middle of a state or of its differences.
     pub fn position(&self) -> Option<&Position> {
         match &self.from {
-            _ if self.ready.iter().any(|update| matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_))) => None,
+            _ if self
+                .ready
+                .iter()
+                .any(|update| matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_))) =>
+            {
+                None
+            }
             WatchFrom::Now => None,
             WatchFrom::After(position) | WatchFrom::Resume(position) => Some(position),
         }
@@ -229,12 +235,17 @@ impl Watch {
                 self.stream.reset_backoff();
                 let mut set = Arc::unwrap_or_clone(changes);
                 for change in &mut set.changes {
-                    if let Change::Registered { entry, .. } | Change::Updated { entry, .. } = change {
+                    if let Change::Registered { entry, .. } | Change::Updated { entry, .. } = change
+                    {
                         self.trim(entry);
                     }
                 }
                 if let Some(view) = &mut self.view {
-                    set.changes = set.changes.into_iter().filter_map(|it| view.apply(it, self.is_unsure)).collect();
+                    set.changes = set
+                        .changes
+                        .into_iter()
+                        .filter_map(|it| view.apply(it, self.is_unsure))
+                        .collect();
                 }
                 if !set.changes.is_empty() {
                     self.ready.push_back(WatchUpdate::Change(set));
@@ -329,7 +340,8 @@ impl Watch {
         self.stream.change_server();
         // In `ap` the next server would only answer with a resync. Without a position, changes may
         // be missed until the next server answers.
-        let needs_state = self.pages.is_some() || (self.with_state && self.stream.client().mode() == Mode::Ap);
+        let needs_state =
+            self.pages.is_some() || (self.with_state && self.stream.client().mode() == Mode::Ap);
         if needs_state || self.from == WatchFrom::Now {
             self.resync();
         }

@@ -27,7 +27,13 @@ pub struct Certainty {
 impl Certainty {
     pub fn new(now: Now) -> Self {
         let sure_from_ms = now.ms + UNSURE_FOR_MS;
-        Self { sure_from_ms, updated_ms: now.ms, is_serving: false, has_majority: false, has_sure_state: false }
+        Self {
+            sure_from_ms,
+            updated_ms: now.ms,
+            is_serving: false,
+            has_majority: false,
+            has_sure_state: false,
+        }
     }
 
     /// Returns whether the node is sure. One that has just woken from a pause is not, even before

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, ApToken, Condition, CredentialName, EndTime, Entry, HiddenOwner, Holder, LeaseId, Meta, Name, Outcome,
-    Owner, Refusal, Token, UnixMillis,
+    Action, ApToken, Condition, CredentialName, EndTime, Entry, HiddenOwner, Holder, LeaseId, Meta,
+    Name, Outcome, Owner, Refusal, Token, UnixMillis,
 };
 
 use crate::contacts::Liveness;
@@ -52,10 +52,13 @@ impl CommandHandler<'_> {
             Action::Register { name, owner, meta, lease, condition } => self
                 .register(name, owner, meta, lease.as_ref(), condition)
                 .unwrap_or_else(|refusal| Executed::from(*refusal)),
-            Action::Unregister { name, token } => self.end(GrantKey::Name(name.clone()), token.as_ref()),
+            Action::Unregister { name, token } => {
+                self.end(GrantKey::Name(name.clone()), token.as_ref())
+            }
             Action::Join { group, member, meta, lease } => {
                 let holder = Holder::Member(group.clone(), member.clone());
-                self.join(holder, meta, lease.as_ref()).unwrap_or_else(|refusal| Executed::from(*refusal))
+                self.join(holder, meta, lease.as_ref())
+                    .unwrap_or_else(|refusal| Executed::from(*refusal))
             }
             Action::Leave { group, member, token } => {
                 self.end(GrantKey::Member(group.clone(), member.clone()), token.as_ref())
@@ -101,8 +104,11 @@ impl CommandHandler<'_> {
         let entry = current.as_ref().map(|current| current.entry.clone());
         match (condition, &current) {
             (Condition::Token(_), Some(current)) if current.token_fits => {}
-            (Condition::Token(_), _) => return Err(Box::new(Refusal::TokenStale { current: entry })),
-            (Condition::Unchanged(revision), Some(current)) if *revision == current.entry.revision => {}
+            (Condition::Token(_), _) => {
+                return Err(Box::new(Refusal::TokenStale { current: entry }));
+            }
+            (Condition::Unchanged(revision), Some(current))
+                if *revision == current.entry.revision => {}
             (Condition::Unchanged(_), _) | (Condition::Present, None) => {
                 return Err(Box::new(Refusal::RevisionStale { current: entry }));
             }
@@ -119,10 +125,18 @@ impl CommandHandler<'_> {
         Ok(self.grant(holder, lease, meta, takes))
     }
 
-    fn join(&mut self, holder: Holder, meta: &Meta, lease: Option<&LeaseId>) -> Result<Executed, Refused> {
+    fn join(
+        &mut self,
+        holder: Holder,
+        meta: &Meta,
+        lease: Option<&LeaseId>,
+    ) -> Result<Executed, Refused> {
         self.check_lease(lease)?;
         let siblings = self.shown(&holder).map(|shown| shown.siblings).unwrap_or_default();
-        let callers = siblings.iter().find(|held| held.grant.lease.as_ref() == lease).map(|held| held.grant.id);
+        let callers = siblings
+            .iter()
+            .find(|held| held.grant.lease.as_ref() == lease)
+            .map(|held| held.grant.id);
         // Joining again with another lease moves the membership to that lease.
         let takes = siblings.iter().map(|held| held.grant.id).collect();
         Ok(match callers {
@@ -133,7 +147,9 @@ impl CommandHandler<'_> {
 
     fn set_meta(&mut self, grant: OpId, meta: &Meta) -> OpId {
         let stamp = self.leases.replica.next_stamp(self.leases.now);
-        self.leases.replica.commit(Operation::SetMeta { grant, change: MetaChange { stamp, meta: meta.clone() } });
+        self.leases
+            .replica
+            .commit(Operation::SetMeta { grant, change: MetaChange { stamp, meta: meta.clone() } });
         stamp.id
     }
 
@@ -144,7 +160,12 @@ impl CommandHandler<'_> {
         }
     }
 
-    fn current_holder(&self, holder: &Holder, lease: Option<&LeaseId>, condition: &Condition) -> Option<CurrentHolder> {
+    fn current_holder(
+        &self,
+        holder: &Holder,
+        lease: Option<&LeaseId>,
+        condition: &Condition,
+    ) -> Option<CurrentHolder> {
         let grants = &self.leases.replica.map.grants;
         let slot = grants.slot(holder)?;
         let shown = ShownEntry::of(slot, &grants.visibility)?;
@@ -154,10 +175,14 @@ impl CommandHandler<'_> {
         };
         let mut callers = shown.siblings.iter().filter(|held| held.grant.holder == *holder);
         let all = slot.all().iter().map(|held| &held.grant);
-        let replaced = all.filter(|grant| grants.visibility.counts(grant) || grant.holder == shown.best.grant.holder);
+        let replaced = all.filter(|grant| {
+            grants.visibility.counts(grant) || grant.holder == shown.best.grant.holder
+        });
         Some(CurrentHolder {
             entry: shown.entry(),
-            callers: callers.find(|held| held.grant.lease.as_ref() == lease).map(|held| held.grant.id),
+            callers: callers
+                .find(|held| held.grant.lease.as_ref() == lease)
+                .map(|held| held.grant.id),
             token_fits: token.is_some_and(|token| shown.has(token)),
             token_superseded: token.is_some_and(|token| shown.has_taken(token)),
             grants: replaced.map(|grant| grant.id).collect(),
@@ -167,7 +192,11 @@ impl CommandHandler<'_> {
     /// The holder has the entry already, by this grant: only the meta may change.
     fn keep(&mut self, holder: &Holder, callers: OpId, meta: &Meta) -> Executed {
         let shown = self.shown(holder).expect("the caller holds it");
-        let operation = if shown.entry().meta == *meta { shown.changed().id } else { self.set_meta(callers, meta) };
+        let operation = if shown.entry().meta == *meta {
+            shown.changed().id
+        } else {
+            self.set_meta(callers, meta)
+        };
         let mut entry = self.shown(holder).expect("the caller holds it").entry();
         // Of several grants of one holder each keeps its own token.
         let grant = self.leases.replica.map.grants.get(callers).expect("the caller holds it");
@@ -178,17 +207,28 @@ impl CommandHandler<'_> {
         Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
     }
 
-    fn grant(&mut self, holder: Holder, lease: Option<&LeaseId>, meta: &Meta, takes: Vec<OpId>) -> Executed {
+    fn grant(
+        &mut self,
+        holder: Holder,
+        lease: Option<&LeaseId>,
+        meta: &Meta,
+        takes: Vec<OpId>,
+    ) -> Executed {
         let replica = &mut *self.leases.replica;
         let now = self.leases.now;
         let visibility = &replica.map.grants.visibility;
         let slot = replica.map.grants.slot(&holder);
         let hidden = slot.and_then(|slot| slot.hidden(visibility, &holder));
-        let hides = hidden.filter(|held| !takes.contains(&held.grant.id)).and_then(|held| match &held.grant.holder {
-            Holder::Owner(_, owner) => Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(held.grant.token()) }),
-            Holder::Member(..) => None,
+        let hides = hidden.filter(|held| !takes.contains(&held.grant.id)).and_then(|held| {
+            match &held.grant.holder {
+                Holder::Owner(_, owner) => {
+                    Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(held.grant.token()) })
+                }
+                Holder::Member(..) => None,
+            }
         });
-        let lineage = slot.and_then(|slot| lineage(slot, &takes, |grant| Rank::of(visibility.policy, grant)));
+        let lineage =
+            slot.and_then(|slot| lineage(slot, &takes, |grant| Rank::of(visibility.policy, grant)));
         let stamp = replica.next_stamp(now);
         let grant = Grant {
             id: stamp.id,
@@ -216,7 +256,9 @@ impl CommandHandler<'_> {
                 None => return Refusal::NotFound.into(),
             },
             Some(Token::Ap(token)) => match grants.get(OpId::of(token)) {
-                Some(grant) if GrantKey::of(&grant.holder) == key && grant.token() == *token => grant.holder.clone(),
+                Some(grant) if GrantKey::of(&grant.holder) == key && grant.token() == *token => {
+                    grant.holder.clone()
+                }
                 Some(_) => return self.token_stale(&key),
                 None => return self.end_absent(key, token),
             },
@@ -224,9 +266,14 @@ impl CommandHandler<'_> {
         };
         // A holder can have several grants. Any of their tokens ends all that this node knows.
         let all = grants.slot(&holder).into_iter().flat_map(|slot| slot.all());
-        let ended = all.filter(|held| held.grant.holder == holder).map(|held| held.grant.id).collect();
+        let ended =
+            all.filter(|held| held.grant.holder == holder).map(|held| held.grant.id).collect();
         let stamp = self.leases.replica.next_stamp(self.leases.now);
-        self.leases.replica.commit(Operation::Remove { stamp, grants: ended, reason: RemoveReason::Given });
+        self.leases.replica.commit(Operation::Remove {
+            stamp,
+            grants: ended,
+            reason: RemoveReason::Given,
+        });
         Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(stamp.id) }
     }
 

@@ -39,7 +39,12 @@ impl UndecidedNames {
     /// Retries undecided names: a change of contact can decide one without changing it.
     pub fn resolve_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         let start = self.last.as_ref().map_or(Unbounded, Excluded);
-        let names = self.names.range::<Name, _>((start, Unbounded)).take(LOOK_LEN_MAX).cloned().collect::<Vec<_>>();
+        let names = self
+            .names
+            .range::<Name, _>((start, Unbounded))
+            .take(LOOK_LEN_MAX)
+            .cloned()
+            .collect::<Vec<_>>();
         // Behind the last one it goes on from the first.
         self.last = names.last().cloned();
         for name in &names {
@@ -48,7 +53,13 @@ impl UndecidedNames {
         self.resolve(names, replica, contacts, now);
     }
 
-    fn resolve(&mut self, names: Vec<Name>, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+    fn resolve(
+        &mut self,
+        names: Vec<Name>,
+        replica: &mut Replica,
+        contacts: &PeerContacts,
+        now: Now,
+    ) {
         for name in names {
             let decision = Judge { replica, contacts }.decide(&name, now);
             if !decision.is_final {
@@ -57,7 +68,12 @@ impl UndecidedNames {
             for defeat in decision.defeats {
                 let stamp = replica.next_stamp(now);
                 let loser = OpId::of(&defeat.loser.1);
-                tracing::debug!(name = %defeat.name, loser = %defeat.loser.0, winner = %defeat.winner.0, "a conflict is resolved");
+                tracing::debug!(
+                    name = %defeat.name,
+                    loser = %defeat.loser.0,
+                    winner = %defeat.winner.0,
+                    "a conflict is resolved"
+                );
                 let reason = RemoveReason::Conflict(Box::new(defeat));
                 replica.commit(Operation::Remove { stamp, grants: vec![loser], reason });
             }
@@ -81,7 +97,9 @@ impl RecordRetention {
 
     /// Forgets some records, and returns whether more are left to forget.
     pub fn forget_some(&mut self, records: &mut LossRecords, now: Now) -> bool {
-        self.due.extend(records.take_new_acks().into_iter().map(|loser| (now.ms + KEPT_ACKNOWLEDGED_MS, loser)));
+        self.due.extend(
+            records.take_new_acks().into_iter().map(|loser| (now.ms + KEPT_ACKNOWLEDGED_MS, loser)),
+        );
         while let Some((due_ms, loser)) = self.due.first().copied()
             && (due_ms <= now.ms || records.get(loser).is_none())
         {
@@ -116,22 +134,26 @@ impl Judge<'_> {
     fn decide(&self, name: &Name, now: Now) -> Decision {
         let grants = &self.replica.map.grants;
         let slot = grants.names().get(name);
-        let Some(winner) = slot.and_then(|slot| slot.shown(&grants.visibility)).map(|held| &held.grant) else {
+        let Some(winner) =
+            slot.and_then(|slot| slot.shown(&grants.visibility)).map(|held| &held.grant)
+        else {
             return Decision { defeats: Vec::new(), is_final: true };
         };
         let losers = slot.into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
-        let losers = losers.filter(|loser| loser.holder != winner.holder && grants.visibility.counts(loser));
+        let losers =
+            losers.filter(|loser| loser.holder != winner.holder && grants.visibility.counts(loser));
         let losers = losers.collect::<Vec<_>>();
         if !losers.is_empty() && self.may_have_ended(winner) {
             return Decision { defeats: Vec::new(), is_final: false };
         }
-        let defeats = losers.iter().filter(|loser| self.is_mine_to_withdraw(loser)).map(|loser| Defeat {
-            name: name.clone(),
-            loser: contender(loser),
-            lease: loser.lease.clone(),
-            winner: contender(winner),
-            at: UnixMillis(now.wall_ms),
-        });
+        let defeats =
+            losers.iter().filter(|loser| self.is_mine_to_withdraw(loser)).map(|loser| Defeat {
+                name: name.clone(),
+                loser: contender(loser),
+                lease: loser.lease.clone(),
+                winner: contender(winner),
+                at: UnixMillis(now.wall_ms),
+            });
         let defeats = defeats.collect::<Vec<_>>();
         let is_final = defeats.len() == losers.len();
         Decision { defeats, is_final }
@@ -140,7 +162,8 @@ impl Judge<'_> {
     /// Returns whether a winner has to wait (protocol A5): its end may be among the operations that
     /// are on their way, or only silent processes have timers for its lease.
     fn may_have_ended(&self, winner: &Grant) -> bool {
-        self.contacts.is_catching_up() || (winner.lease.is_some() && self.keepers(winner).is_empty())
+        self.contacts.is_catching_up()
+            || (winner.lease.is_some() && self.keepers(winner).is_empty())
     }
 
     /// Returns whether this node is the loser's home, or acts for a home that is down: it keeps the
@@ -158,7 +181,10 @@ impl Judge<'_> {
     /// Returns the processes that are alive and have a timer for the grant's lease.
     fn keepers(&self, grant: &Grant) -> Vec<Run> {
         let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of(lease));
-        timers.map(|timer| timer.id.run).filter(|run| self.contacts.liveness_of(*run) == Liveness::Alive).collect()
+        timers
+            .map(|timer| timer.id.run)
+            .filter(|run| self.contacts.liveness_of(*run) == Liveness::Alive)
+            .collect()
     }
 }
 

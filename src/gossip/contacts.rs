@@ -100,7 +100,13 @@ impl Peer {
 }
 
 impl PeerContacts {
-    pub(crate) fn new(me: Run, members: &[NodeId], removed: BTreeSet<NodeId>, seed: u64, now: Now) -> Self {
+    pub(crate) fn new(
+        me: Run,
+        members: &[NodeId],
+        removed: BTreeSet<NodeId>,
+        seed: u64,
+        now: Now,
+    ) -> Self {
         Self {
             me,
             peers: members.iter().map(|node| (*node, Peer::new(now))).collect(),
@@ -171,7 +177,11 @@ impl PeerContacts {
 
     /// Returns the peers that are not down.
     pub fn peers_in_reach(&self) -> Vec<NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).map(|(node, _)| *node).collect()
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.liveness != Liveness::Down)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     pub(crate) fn random_peer_in_reach(&mut self) -> Option<NodeId> {
@@ -229,12 +239,14 @@ impl PeerContacts {
 
     /// Notes that a peer has asked for something, and so may be sent anything.
     pub(crate) fn meet(&mut self, node: NodeId) {
-        self.side_epoch = self.side_epoch.wrapping_add((self.liveness(node) == Liveness::Down).into());
+        self.side_epoch =
+            self.side_epoch.wrapping_add((self.liveness(node) == Liveness::Down).into());
     }
 
     pub(crate) fn side(&self) -> SideId {
         let mut hash = Fingerprint::default();
-        let nodes = self.peers_in_reach().into_iter().chain([self.me.node]).collect::<BTreeSet<_>>();
+        let nodes =
+            self.peers_in_reach().into_iter().chain([self.me.node]).collect::<BTreeSet<_>>();
         nodes.iter().for_each(|node| hash.add(&node.to_le_bytes()));
         SideId { nodes: hash.finish() as u64, epoch: self.side_epoch }
     }
@@ -242,13 +254,19 @@ impl PeerContacts {
     /// Returns the sides of all nodes in reach, if they have all reported the same nodes.
     pub(crate) fn reported_sides(&self) -> Option<Vec<SideId>> {
         let own = self.side();
-        let of = |node| Some(self.peers[&node].report.as_ref()?.side).filter(|side| side.nodes == own.nodes);
+        let of = |node| {
+            Some(self.peers[&node].report.as_ref()?.side).filter(|side| side.nodes == own.nodes)
+        };
         self.peers_in_reach().into_iter().map(of).chain([Some(own)]).collect()
     }
 
     /// Asks all peers in reach what they have applied. `read` is the id of a quorum read.
     pub fn ask_applied(&self, read: Option<u64>, effects: &mut Effects) {
-        effects.extend(self.peers_in_reach().into_iter().map(|peer| self.post(peer, Message::AskApplied { read })));
+        effects.extend(
+            self.peers_in_reach()
+                .into_iter()
+                .map(|peer| self.post(peer, Message::AskApplied { read })),
+        );
     }
 
     /// Counts how many nodes, this one included, have all of these operations; and how many may
@@ -256,12 +274,21 @@ impl PeerContacts {
     pub fn holders(&self, operations: &VersionVector) -> (usize, usize) {
         let holds = |peer: &Peer| peer.applied.covers_all(operations);
         let holding = self.peers.values().filter(|peer| holds(peer)).count();
-        let hoped = self.peers.values().filter(|peer| holds(peer) || peer.liveness != Liveness::Down).count();
+        let hoped = self
+            .peers
+            .values()
+            .filter(|peer| holds(peer) || peer.liveness != Liveness::Down)
+            .count();
         (1 + holding, 1 + hoped)
     }
 
     /// Notes what a peer has applied.
-    pub(crate) fn set_applied(&mut self, node: NodeId, version: &VersionVector, effects: &mut Effects) {
+    pub(crate) fn set_applied(
+        &mut self,
+        node: NodeId,
+        version: &VersionVector,
+        effects: &mut Effects,
+    ) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.applied.merge(version);
             // Runs that nobody but this peer has named must not pile up.
@@ -294,7 +321,8 @@ impl PeerContacts {
             let is_helper = |(node, peer): &(&NodeId, &Peer)| {
                 **node != to && peer.liveness == Liveness::Alive && peer.via.is_none()
             };
-            let mut helpers = self.peers.iter().filter(is_helper).map(|(node, _)| *node).collect::<Vec<_>>();
+            let mut helpers =
+                self.peers.iter().filter(is_helper).map(|(node, _)| *node).collect::<Vec<_>>();
             while helpers.len() > HELPERS_MAX {
                 helpers.swap_remove(self.rng.random_range(0..helpers.len()));
             }
@@ -342,7 +370,11 @@ impl PeerContacts {
     }
 
     pub(crate) fn ping(&self, to: NodeId, now: Now) -> Effect {
-        Effect::Send { to, relay: None, message: Message::Ping(Ping { run: self.me.bits, sent_ms: now.ms }) }
+        Effect::Send {
+            to,
+            relay: None,
+            message: Message::Ping(Ping { run: self.me.bits, sent_ms: now.ms }),
+        }
     }
 
     /// Answers a ping with this process, and the others that answer or have lease timers.
@@ -352,22 +384,40 @@ impl PeerContacts {
             let peer = self.peers.get(&run.node).filter(|peer| peer.run == Some(run));
             let is_direct = peer.is_some_and(|peer| peer.answers_directly(now));
             let last = self.heartbeats.last(run);
-            (is_direct || map.timers.has_run(run)).then_some(Heartbeat { run, age_ms, is_direct, last })
+            (is_direct || map.timers.has_run(run)).then_some(Heartbeat {
+                run,
+                age_ms,
+                is_direct,
+                last,
+            })
         });
-        let own = Heartbeat { run: self.me, age_ms: 0, is_direct: true, last: map.version.get(self.me) };
-        let heartbeats = std::iter::once(own).chain(others.filter(|other| other.run != self.me)).collect();
+        let own =
+            Heartbeat { run: self.me, age_ms: 0, is_direct: true, last: map.version.get(self.me) };
+        let heartbeats =
+            std::iter::once(own).chain(others.filter(|other| other.run != self.me)).collect();
         let is_sure = self.certainty.is_sure(now);
         Effect::Send { to, relay: None, message: Message::Pong { ping, is_sure, heartbeats } }
     }
 
     /// Takes a pong in, and with it the way to the peers that only its sender hears.
-    pub(crate) fn on_pong(&mut self, from: NodeId, ping: Ping, is_sure: bool, heartbeats: &[Heartbeat], now: Now) {
+    pub(crate) fn on_pong(
+        &mut self,
+        from: NodeId,
+        ping: Ping,
+        is_sure: bool,
+        heartbeats: &[Heartbeat],
+        now: Now,
+    ) {
         // The ping of this node's former process was timed by another clock.
         if ping.run != self.me.bits || ping.sent_ms > now.ms {
             return;
         }
         self.heartbeats.add(from, ping.sent_ms, heartbeats, now);
-        for node in heartbeats.iter().filter(|heartbeat| heartbeat.is_direct).map(|heartbeat| heartbeat.run.node) {
+        for node in heartbeats
+            .iter()
+            .filter(|heartbeat| heartbeat.is_direct)
+            .map(|heartbeat| heartbeat.run.node)
+        {
             match self.peers.get_mut(&node) {
                 Some(peer) if node == from => {
                     peer.answered_ms = peer.answered_ms.max(Some(ping.sent_ms));

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAlive, KeepAliveReply, LeaseId, NodeId,
-    PeerState, Provenance, Query, RecordId, Refusal, Revision,
+    Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAlive, KeepAliveReply,
+    LeaseId, NodeId, PeerState, Provenance, Query, RecordId, Refusal, Revision,
 };
 
 use crate::clock::{HybridClock, Now};
@@ -158,7 +158,9 @@ impl Core {
         self.update_liveness(now, effects);
         let is_serving = self.is_serving();
         let mut leases = self.lease_handler(now);
-        let has_more = leases.expire() | leases.continue_revoking() | (is_serving && leases.end_abandoned_timers());
+        let has_more = leases.expire()
+            | leases.continue_revoking()
+            | (is_serving && leases.end_abandoned_timers());
         self.is_unfinished |= has_more;
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
         self.undecided.resolve_some(&mut self.replica, &self.contacts, now);
@@ -166,24 +168,37 @@ impl Core {
         let timers = &mut self.replica.map.timers;
         let heartbeats = &mut self.contacts.heartbeats;
         heartbeats.forget(|run| timers.has_run(run), now);
-        timers.forget_idle(|run| run == self.replica.run || heartbeats.silence_ms(run, now).is_some());
+        timers.forget_idle(|run| {
+            run == self.replica.run || heartbeats.silence_ms(run, now).is_some()
+        });
         self.sync(now).tick(effects);
         if let Some((from, progress)) = self.sync(now).merge_some(effects) {
             self.after_pull(from, progress, now, effects);
         }
         self.replica.log.expire(now.ms);
         if let Some(began_ms) = self.startup.began_ms {
-            self.startup.is_over |= now.ms >= began_ms.max(self.startup.progress_ms) + START_TIMEOUT_MS
+            self.startup.is_over |= now.ms
+                >= began_ms.max(self.startup.progress_ms) + START_TIMEOUT_MS
                 || now.ms >= began_ms + START_TIMEOUT_MS_MAX;
         }
     }
 
     fn sync(&mut self, now: Now) -> SyncHandler<'_> {
-        SyncHandler { replica: &mut self.replica, contacts: &mut self.contacts, exchange: &mut self.exchange, now }
+        SyncHandler {
+            replica: &mut self.replica,
+            contacts: &mut self.contacts,
+            exchange: &mut self.exchange,
+            now,
+        }
     }
 
     pub(crate) fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
-        LeaseHandler { replica: &mut self.replica, contacts: &mut self.contacts, own: &mut self.leases, now }
+        LeaseHandler {
+            replica: &mut self.replica,
+            contacts: &mut self.contacts,
+            own: &mut self.leases,
+            now,
+        }
     }
 }
 
@@ -200,7 +215,11 @@ impl Core {
     }
 
     /// Keeps leases alive. Each lease succeeds or fails separately.
-    pub fn keep_alive(&mut self, keep: &KeepAlive, now: Now) -> Vec<Result<KeepAliveReply, Refusal>> {
+    pub fn keep_alive(
+        &mut self,
+        keep: &KeepAlive,
+        now: Now,
+    ) -> Vec<Result<KeepAliveReply, Refusal>> {
         let replies = self.lease_handler(now).keep_alive(keep);
         flaw!(let replies = self.flaws.damage_replies(replies));
         replies
@@ -242,7 +261,9 @@ impl Core {
             | Query::Names { .. }
             | Query::Membership { .. }
             | Query::Members { .. }
-            | Query::Groups { .. } => queries::query(&self.replica.map.grants, query, include_hidden),
+            | Query::Groups { .. } => {
+                queries::query(&self.replica.map.grants, query, include_hidden)
+            }
         }
     }
 
@@ -369,7 +390,8 @@ impl Core {
 
     /// Returns whether this node is sure, and was when it made this event and all later ones.
     pub fn is_sure_since(&self, event: u64, now: Now) -> bool {
-        self.first_sure_event.is_some_and(|first| first <= event) && self.contacts.certainty.is_sure(now)
+        self.first_sure_event.is_some_and(|first| first <= event)
+            && self.contacts.certainty.is_sure(now)
     }
 
     fn update_certainty(&mut self, now: Now, effects: &mut Effects) {
@@ -389,10 +411,14 @@ impl Core {
         let Envelope { relay, message } = envelope;
         match relay {
             None => self.handle(peer, None, message, now, effects),
-            Some(Relay { from, to }) if to == self.run().node => self.handle(from, Some(peer), message, now, effects),
+            Some(Relay { from, to }) if to == self.run().node => {
+                self.handle(from, Some(peer), message, now, effects)
+            }
             // Only one hop, and only for the peer itself: it must not speak for another node.
             // The receiver may be down here: a new process asks for its state before it is pinged.
-            Some(Relay { from, to }) if from == peer && self.contacts.members().any(|(node, _)| node == to) => {
+            Some(Relay { from, to })
+                if from == peer && self.contacts.members().any(|(node, _)| node == to) =>
+            {
                 effects.push(Effect::Send { to, relay, message });
             }
             Some(_) => {}
@@ -418,7 +444,9 @@ impl Core {
             self.contacts.set_way(from, via);
         }
         match message {
-            Message::Ping(ping) => effects.push(self.contacts.pong(from, ping, &self.replica.map, now)),
+            Message::Ping(ping) => {
+                effects.push(self.contacts.pong(from, ping, &self.replica.map, now))
+            }
             Message::Pong { ping, is_sure, heartbeats } => {
                 self.contacts.on_pong(from, ping, is_sure, &heartbeats, now);
                 self.update_liveness(now, effects);
@@ -442,10 +470,16 @@ impl Core {
                 let report = PeerReport { version, side, at_ms: now.ms };
                 self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
             }
-            Message::GreetingOfNextVersion => tracing::debug!(peer = from, "a message of the next version has come"),
+            Message::GreetingOfNextVersion => {
+                tracing::debug!(peer = from, "a message of the next version has come")
+            }
             Message::Compare { hash } => self.sync(now).on_compare(from, hash, effects),
-            Message::Vector { version, answer } => self.sync(now).on_vector(from, version, answer, effects),
-            Message::Pull { id, version, part } => self.sync(now).on_pull(from, id, version, part, effects),
+            Message::Vector { version, answer } => {
+                self.sync(now).on_vector(from, version, answer, effects)
+            }
+            Message::Pull { id, version, part } => {
+                self.sync(now).on_pull(from, id, version, part, effects)
+            }
             Message::Operations(page) => {
                 let progress = self.sync(now).on_operations(from, page, effects);
                 self.after_pull(from, progress, now, effects);
@@ -463,12 +497,21 @@ impl Core {
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return false };
         let is_possible = is_possible(message, self.replica.run, self.replica.own_number());
         if !is_possible && !std::mem::replace(&mut peer.has_lied, true) {
-            tracing::warn!(peer = from, "a message that cannot be true was dropped; more of them are not mentioned");
+            tracing::warn!(
+                peer = from,
+                "a message that cannot be true was dropped; more of them are not mentioned"
+            );
         }
         is_possible
     }
 
-    fn after_pull(&mut self, from: NodeId, progress: PullProgress, now: Now, effects: &mut Effects) {
+    fn after_pull(
+        &mut self,
+        from: NodeId,
+        progress: PullProgress,
+        now: Now,
+        effects: &mut Effects,
+    ) {
         match progress {
             PullProgress::Stale => {}
             PullProgress::Some => self.note_progress(from, now),
@@ -481,7 +524,8 @@ impl Core {
         // The answer may be from the node's next process, which this node has not heard of yet and
         // which lacks the operations of the former one.
         let is_ahead = |run| self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
-        if let (PullProgress::CaughtUp { is_sure }, Some(peer)) = (progress, self.contacts.peers.get_mut(&from))
+        if let (PullProgress::CaughtUp { is_sure }, Some(peer)) =
+            (progress, self.contacts.peers.get_mut(&from))
             && peer.liveness == Liveness::CatchingUp
             && !peer.run.is_some_and(is_ahead)
         {
@@ -539,9 +583,15 @@ impl Core {
         if members.contains(&me) && self.startup.began_ms.is_none() {
             self.startup.began_ms = Some(now.ms);
             // Peers that refused this node before may answer now.
-            self.contacts.peers.values_mut().for_each(|peer| peer.was_asked &= peer.liveness == Liveness::Alive);
+            self.contacts
+                .peers
+                .values_mut()
+                .for_each(|peer| peer.was_asked &= peer.liveness == Liveness::Alive);
         }
-        self.contacts.peers.iter_mut().for_each(|(node, peer)| peer.is_member = members.contains(node));
+        self.contacts
+            .peers
+            .iter_mut()
+            .for_each(|(node, peer)| peer.is_member = members.contains(node));
         self.update_liveness(now, effects);
         self.end_startup_once_asked();
     }
@@ -575,7 +625,13 @@ impl Core {
         flaws.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
     }
 
-    fn damage_message(&mut self, from: NodeId, via: Option<NodeId>, mut message: Message, now: Now) -> Option<Message> {
+    fn damage_message(
+        &mut self,
+        from: NodeId,
+        via: Option<NodeId>,
+        mut message: Message,
+        now: Now,
+    ) -> Option<Message> {
         let Self { replica, contacts, exchange, flaws, .. } = self;
         let sync = SyncHandler { replica, contacts, exchange, now };
         flaws.damage_message(from, via, &mut message, sync).then_some(message)

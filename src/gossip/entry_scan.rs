@@ -62,7 +62,10 @@ impl EntryScan {
                 bytes += entry.meta.size();
                 entries.push(entry);
             }
-            if looked + 1 == LOOK_LEN_MAX || entries.len() == PAGE_LEN_MAX || bytes >= PAGE_BYTES_MAX {
+            if looked + 1 == LOOK_LEN_MAX
+                || entries.len() == PAGE_LEN_MAX
+                || bytes >= PAGE_BYTES_MAX
+            {
                 last = Some(key);
                 break;
             }
@@ -82,11 +85,15 @@ impl EntryScan {
         let shows = |key: GrantKey| {
             let range = self.ranges.iter().find(|range| range.has(&key));
             range.is_some_and(|range| {
-                let at = range.pages.partition_point(|(last, _)| last.as_ref().is_some_and(|last| *last < key));
+                let at = range
+                    .pages
+                    .partition_point(|(last, _)| last.as_ref().is_some_and(|last| *last < key));
                 range.pages.get(at).is_some_and(|(_, next)| number < *next)
             })
         };
-        let is_new = |change: &&Change| !change.entry().is_some_and(|entry| shows(GrantKey::of(&entry.holder)));
+        let is_new = |change: &&Change| {
+            !change.entry().is_some_and(|entry| shows(GrantKey::of(&entry.holder)))
+        };
         if event.changes.iter().all(|change| is_new(&change)) {
             return None;
         }
@@ -146,7 +153,12 @@ fn ranges(of_groups: bool, prefixes: &[String], keys: Vec<&str>) -> Vec<KeyRange
     let mut ranges = Vec::<KeyRange>::new();
     for (text, is_prefix) in all {
         if !ranges.last().is_some_and(|last| last.fits(text)) {
-            ranges.push(KeyRange { of_groups, text: text.to_owned(), is_prefix, pages: Vec::new() });
+            ranges.push(KeyRange {
+                of_groups,
+                text: text.to_owned(),
+                is_prefix,
+                pages: Vec::new(),
+            });
         }
     }
     ranges

@@ -60,8 +60,12 @@ impl EventQueue {
         let of_records = records.map(|record| vec![Change::Conflict { record: record.shown() }]);
         let mut all = of_keys.filter(|changes| !changes.is_empty()).chain(of_records).peekable();
         while all.peek().is_some() {
-            let revision = operation.map_or_else(|| map.revision(), |operation| entries::revision(operation.stamp()));
-            self.made.push(ChangeSet { revision, changes: with_expiries(all.by_ref().take(KEYS_MAX).flatten()) });
+            let revision = operation
+                .map_or_else(|| map.revision(), |operation| entries::revision(operation.stamp()));
+            self.made.push(ChangeSet {
+                revision,
+                changes: with_expiries(all.by_ref().take(KEYS_MAX).flatten()),
+            });
             self.next += 1;
         }
     }
@@ -114,28 +118,43 @@ fn end_reason(
     if let Some(record) = map.records.get(id) {
         return Some(EndReason::Conflict { winner: Token::Ap(record.defeat.winner.1) });
     }
-    if after.and_then(|after| map.grants.get(grant_of(after))).is_some_and(|grant| grant.takes.contains(&id)) {
+    if after
+        .and_then(|after| map.grants.get(grant_of(after)))
+        .is_some_and(|grant| grant.takes.contains(&id))
+    {
         return None;
     }
     match operation.filter(|_| is_removed) {
-        Some(Operation::Remove { reason: RemoveReason::LeaseEnded, .. }) => return Some(EndReason::LeaseExpired),
-        Some(Operation::Remove { .. } | Operation::RemoveUnseen { .. }) => return Some(EndReason::Given),
-        Some(Operation::EndTimers { reason: TimerEnd::Revoked { .. }, .. }) => return Some(EndReason::LeaseRevoked),
+        Some(Operation::Remove { reason: RemoveReason::LeaseEnded, .. }) => {
+            return Some(EndReason::LeaseExpired);
+        }
+        Some(Operation::Remove { .. } | Operation::RemoveUnseen { .. }) => {
+            return Some(EndReason::Given);
+        }
+        Some(Operation::EndTimers { reason: TimerEnd::Revoked { .. }, .. }) => {
+            return Some(EndReason::LeaseRevoked);
+        }
         _ => {}
     }
     match (&before.lease, after) {
         (Some(lease), _) if map.grants.revoked.contains_key(lease) => Some(EndReason::LeaseRevoked),
-        (Some(lease), _) if map.timers.state(lease) != LeaseState::Live => Some(EndReason::LeaseExpired),
+        (Some(lease), _) if map.timers.state(lease) != LeaseState::Live => {
+            Some(EndReason::LeaseExpired)
+        }
         // A peer's state does not say why it lacks a grant.
         _ if is_removed => Some(EndReason::Given),
         // The lease is live again, and this key has yet to be recounted.
         (_, None) => Some(EndReason::LeaseExpired),
-        (_, Some(after)) => (after.holder != before.holder).then_some(EndReason::Conflict { winner: after.token }),
+        (_, Some(after)) => {
+            (after.holder != before.holder).then_some(EndReason::Conflict { winner: after.token })
+        }
     }
 }
 
 fn grant_of(entry: &Entry) -> OpId {
-    let Token::Ap(token) = &entry.token else { unreachable!("this registry makes its own entries") };
+    let Token::Ap(token) = &entry.token else {
+        unreachable!("this registry makes its own entries")
+    };
     OpId::of(token)
 }
 

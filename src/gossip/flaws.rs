@@ -76,7 +76,13 @@ impl FlawInjector {
     }
 
     /// Damages a message that has arrived. Returns whether it is to be handled.
-    pub fn damage_message(&self, from: NodeId, via: Option<NodeId>, message: &mut Message, sync: SyncHandler) -> bool {
+    pub fn damage_message(
+        &self,
+        from: NodeId,
+        via: Option<NodeId>,
+        message: &mut Message,
+        sync: SyncHandler,
+    ) -> bool {
         match (&mut *message, sync.exchange.pull_id().filter(|_| self.flaws.mix_pages)) {
             (Message::State(page), Some(id)) => {
                 page.id = id;
@@ -85,20 +91,28 @@ impl FlawInjector {
             (Message::Operations(page), Some(id)) => page.id = id,
             _ => {}
         }
-        let is_catching_up =
-            matches!(message, Message::Operations(_)) || sync.contacts.liveness(from) != Liveness::Alive;
+        let is_catching_up = matches!(message, Message::Operations(_))
+            || sync.contacts.liveness(from) != Liveness::Alive;
         let keeps_removed = self.flaws.transfer_without_version && is_catching_up;
         let ends_all = self.flaws.leases == Some(LeaseFlaw::ExpiryEndsAll);
-        if let Message::Push { operations } | Message::Operations(OperationsPage { operations, .. }) = message {
+        if let Message::Push { operations }
+        | Message::Operations(OperationsPage { operations, .. }) = message
+        {
             operations.iter_mut().for_each(|operation| match operation {
-                Operation::Remove { grants, reason: RemoveReason::Given, .. } if keeps_removed => grants.clear(),
-                Operation::EndTimers { timers, reason: TimerEnd::Expired { others }, .. } if ends_all => {
+                Operation::Remove { grants, reason: RemoveReason::Given, .. } if keeps_removed => {
+                    grants.clear()
+                }
+                Operation::EndTimers { timers, reason: TimerEnd::Expired { others }, .. }
+                    if ends_all =>
+                {
                     timers.extend(others.iter().map(|timer| timer.id));
                 }
                 _ => {}
             });
         }
-        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerRun)) = (message, self.flaws.leases) {
+        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerRun)) =
+            (message, self.flaws.leases)
+        {
             for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
                 let former = sync.contacts.peers.get(&heartbeat.run.node).and_then(|peer| peer.run);
                 heartbeat.run = former.unwrap_or(heartbeat.run);
@@ -108,7 +122,11 @@ impl FlawInjector {
     }
 
     /// Damages the state of a node, before and after it resolves conflicts.
-    pub fn damage_state(&self, SyncHandler { replica, contacts, now, .. }: SyncHandler, names: &mut UndecidedNames) {
+    pub fn damage_state(
+        &self,
+        SyncHandler { replica, contacts, now, .. }: SyncHandler,
+        names: &mut UndecidedNames,
+    ) {
         let map = &mut replica.map;
         if self.flaws.never_resolve {
             map.grants.take_contested(usize::MAX);
@@ -133,21 +151,33 @@ impl FlawInjector {
             .into_iter();
         match flaw {
             LeaseFlaw::CollectsAtOnce => {
-                let grants = map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
+                let grants =
+                    map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
                 let grants = grants.collect::<Vec<_>>();
                 replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
             }
-            LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, u64::MAX)),
+            LeaseFlaw::HidesWithContact => {
+                absent.for_each(|run| _ = map.hide_timers(run, u64::MAX))
+            }
             LeaseFlaw::CountsOnContact => {
-                let returning = contacts.peers.values_mut().filter(|peer| peer.liveness == Liveness::CatchingUp);
+                let returning = contacts
+                    .peers
+                    .values_mut()
+                    .filter(|peer| peer.liveness == Liveness::CatchingUp);
                 returning.for_each(|peer| peer.liveness = Liveness::Alive);
             }
             LeaseFlaw::KeepsRemoved => contacts.removed.clear(),
             LeaseFlaw::DoubtsAbsentHome => {
                 map.grants.take_contested(usize::MAX);
-                let shown = |slot: &GrantSlot| slot.shown(&map.grants.visibility).map(|held| held.grant.id.run.node);
+                let shown = |slot: &GrantSlot| {
+                    slot.shown(&map.grants.visibility).map(|held| held.grant.id.run.node)
+                };
                 let is_present = |home| contacts.liveness(home) != Liveness::Down;
-                let decidable = map.grants.names().iter().filter(|(_, slot)| shown(slot).is_some_and(is_present));
+                let decidable = map
+                    .grants
+                    .names()
+                    .iter()
+                    .filter(|(_, slot)| shown(slot).is_some_and(is_present));
                 names.names = decidable.map(|(name, _)| name.clone()).collect();
             }
             LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight | LeaseFlaw::KeepsFormerRun => {}
@@ -173,7 +203,9 @@ impl FlawInjector {
         for event in &mut events {
             event.changes.retain(|change| match change {
                 Change::Conflict { .. } => !self.flaws.forget_records,
-                Change::Left { entry, .. } => !self.flaws.leaves_once || self.left.insert(entry.token),
+                Change::Left { entry, .. } => {
+                    !self.flaws.leaves_once || self.left.insert(entry.token)
+                }
                 _ => true,
             });
         }

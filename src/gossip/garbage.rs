@@ -66,18 +66,26 @@ impl Round {
     fn is_complete(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) -> bool {
         let mut is_complete = now.ms >= self.from_ms;
         for node in contacts.peers_in_reach() {
-            let report = contacts.peers[&node].report.as_ref().filter(|report| report.at_ms >= self.from_ms);
+            let report =
+                contacts.peers[&node].report.as_ref().filter(|report| report.at_ms >= self.from_ms);
             if let Some(report) = report.filter(|report| report.version.covers_all(&self.mark)) {
                 self.had.entry(node).or_insert_with(|| report.version.clone());
             }
-            is_complete &= self.had.get(&node).is_some_and(|had| replica.map.version.covers_all(had));
+            is_complete &=
+                self.had.get(&node).is_some_and(|had| replica.map.version.covers_all(had));
         }
         is_complete
     }
 }
 
 impl GarbageCollector {
-    pub fn tick(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
+    pub fn tick(
+        &mut self,
+        replica: &mut Replica,
+        contacts: &PeerContacts,
+        now: Now,
+        effects: &mut Effects,
+    ) {
         let is_whole = contacts.count(Liveness::Down) == 0;
         let side = if is_whole { None } else { contacts.reported_sides() };
         let lacks_reports = !is_whole && side.is_none();
@@ -85,7 +93,8 @@ impl GarbageCollector {
             self.side = side.map(|side| (side, replica.own_number()));
             self.leases = None;
         }
-        if self.leases.as_mut().is_some_and(|(round, _)| round.is_complete(replica, contacts, now)) {
+        if self.leases.as_mut().is_some_and(|(round, _)| round.is_complete(replica, contacts, now))
+        {
             self.remove_entries(replica, contacts, now, effects);
         }
         if now.ms < self.next_ms {
@@ -107,12 +116,21 @@ impl GarbageCollector {
     fn find_leases(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) {
         let is_after = |origin: OpId, last: u64| origin.run == replica.run && origin.number > last;
         let start = self.last_lease.take().map_or(Unbounded, Excluded);
-        let next = replica.map.grants.orphaned().range((start, Unbounded)).take(LEASES_MAX).collect::<Vec<_>>();
+        let next = replica
+            .map
+            .grants
+            .orphaned()
+            .range((start, Unbounded))
+            .take(LEASES_MAX)
+            .collect::<Vec<_>>();
         self.last_lease = next.get(LEASES_MAX - 1).map(|(lease, _)| LeaseId::clone(lease));
         let leases = next.into_iter().filter(|(_, origin)| {
-            self.side.as_ref().is_none_or(|(_, last)| origin.is_some_and(|origin| is_after(origin, *last)))
+            self.side
+                .as_ref()
+                .is_none_or(|(_, last)| origin.is_some_and(|origin| is_after(origin, *last)))
         });
-        let bound = leases.flat_map(|(lease, _)| replica.map.grants.bound_to(lease).map(move |id| (lease, id)));
+        let bound = leases
+            .flat_map(|(lease, _)| replica.map.grants.bound_to(lease).map(move |id| (lease, id)));
         let mine = bound.take(LOOK_LEN_MAX).filter(|(_, id)| removes(*id, replica, contacts));
         let mut leases = mine.map(|(lease, _)| lease.clone()).collect::<Vec<_>>();
         leases.dedup();
@@ -120,7 +138,13 @@ impl GarbageCollector {
     }
 
     /// Removes some entries of the leases whose round is complete.
-    fn remove_entries(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
+    fn remove_entries(
+        &mut self,
+        replica: &mut Replica,
+        contacts: &PeerContacts,
+        now: Now,
+        effects: &mut Effects,
+    ) {
         let Some((_, leases)) = &mut self.leases else { return };
         let grants = &replica.map.grants;
         let len = leases.len().min(REMOVE_LEN_MAX);
@@ -144,20 +168,30 @@ impl GarbageCollector {
             self.runs = None;
             return;
         }
-        let ended = replica.map.version.iter().filter(|(run, _)| contacts.has_ended(*run)).collect::<VersionVector>();
+        let ended = replica
+            .map
+            .version
+            .iter()
+            .filter(|(run, _)| contacts.has_ended(*run))
+            .collect::<VersionVector>();
         let listed = replica.map.closed.last_in(&replica.map.version).map_or(0, VersionVector::len);
-        let needs_list =
-            contacts.is_lowest_in_reach() && (listed + CLOSE_LEN_MIN..=CLOSED_RUNS_MAX).contains(&ended.len());
-        if let Some(ClosingRuns { awaited, .. }) =
-            self.runs.take_if(|runs| runs.ended == ended && runs.round.is_complete(replica, contacts, now))
+        let needs_list = contacts.is_lowest_in_reach()
+            && (listed + CLOSE_LEN_MIN..=CLOSED_RUNS_MAX).contains(&ended.len());
+        if let Some(ClosingRuns { awaited, .. }) = self
+            .runs
+            .take_if(|runs| runs.ended == ended && runs.round.is_complete(replica, contacts, now))
         {
-            awaited.into_iter().filter(|id| contacts.has_ended(id.run)).for_each(|id| replica.stop_waiting(id));
+            awaited
+                .into_iter()
+                .filter(|id| contacts.has_ended(id.run))
+                .for_each(|id| replica.stop_waiting(id));
             if needs_list {
                 let stamp = replica.next_stamp(now);
                 replica.commit(Operation::CloseRuns { stamp, runs: ended.into() });
             }
         } else if self.runs.as_ref().is_none_or(|runs| runs.ended != ended) {
-            let awaited = replica.awaited().filter(|id| contacts.has_ended(id.run)).collect::<BTreeSet<_>>();
+            let awaited =
+                replica.awaited().filter(|id| contacts.has_ended(id.run)).collect::<BTreeSet<_>>();
             let has_work = needs_list || !awaited.is_empty();
             let round = Round::new(replica, now.ms + CLOSE_AFTER_MS);
             self.runs = has_work.then_some(ClosingRuns { round, ended, awaited });

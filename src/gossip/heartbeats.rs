@@ -53,7 +53,8 @@ impl HeartbeatTable {
                 continue;
             }
             let at_ms = (sent_ms as i64).saturating_sub_unsigned(*age_ms);
-            let heard = self.heard.entry(*run).or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
+            let heard =
+                self.heard.entry(*run).or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
             let was_silent = now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS;
             // The latest number counts, not the highest: a wrong one must not be awaited for ever.
             if at_ms >= heard.at_ms {
@@ -91,7 +92,8 @@ impl HeartbeatTable {
     /// Returns the process that answers at a node now, to this node or to one of its peers.
     pub fn answering(&self, node: NodeId, now: Now) -> Option<Run> {
         let runs = self.heard.range(Run { node, bits: 0 }..=Run { node, bits: u64::MAX });
-        let (at_ms, run) = runs.filter_map(|(run, heard)| Some((heard.in_reach_ms?, *run))).max()?;
+        let (at_ms, run) =
+            runs.filter_map(|(run, heard)| Some((heard.in_reach_ms?, *run))).max()?;
         (now.ms.saturating_sub_signed(at_ms) < DOWN_AFTER_MS).then_some(run)
     }
 
@@ -101,6 +103,7 @@ impl HeartbeatTable {
 
     /// Forgets the processes that this node does not need, and of which nobody speaks any more.
     pub fn forget(&mut self, is_needed: impl Fn(Run) -> bool, now: Now) {
-        self.heard.retain(|run, heard| now.ms < heard.mentioned_ms + DOWN_AFTER_MS || is_needed(*run));
+        self.heard
+            .retain(|run, heard| now.ms < heard.mentioned_ms + DOWN_AFTER_MS || is_needed(*run));
     }
 }

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus,
-    Outcome, Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
+    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId,
+    LeaseInfo, LeaseStatus, Outcome, Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
 };
 
 use crate::clock::Now;
@@ -61,7 +61,9 @@ impl OwnDeadlines {
     fn take_expired(&mut self, exists: impl Fn(u64) -> bool, now: Now) -> Vec<u64> {
         let mut expired = Vec::new();
         for _ in 0..END_LEN_MAX {
-            let Some((_, number)) = self.is_due(now).then(|| self.due.pop_first()).flatten() else { break };
+            let Some((_, number)) = self.is_due(now).then(|| self.due.pop_first()).flatten() else {
+                break;
+            };
             let deadline_ms = self.deadlines_ms.remove(&number).expect("each check has a deadline");
             match now.ms < deadline_ms + EXTRA_MS && exists(number) {
                 true => self.add(number, deadline_ms, now),
@@ -100,7 +102,8 @@ impl LeaseView<'_> {
     /// keeping the lease alive.
     pub fn has_ended(&self, lease: &LeaseId) -> bool {
         let map = &self.replica.map;
-        let was_created = OpId::parse(lease.as_str()).is_some_and(|id| id.number > 0 && map.version.covers(id));
+        let was_created =
+            OpId::parse(lease.as_str()).is_some_and(|id| id.number > 0 && map.version.covers(id));
         was_created && map.timers.of(lease).is_empty() && self.contacts.are_all_alive()
     }
 
@@ -116,18 +119,29 @@ impl LeaseView<'_> {
 
     /// Returns whether a call that needs this lease can stop waiting to learn of it.
     pub fn is_decided(&self, lease: &LeaseId) -> bool {
-        self.refusal(lease) != Some(Refusal::LeaseUnknown) || self.contacts.peers_in_reach().is_empty()
+        self.refusal(lease) != Some(Refusal::LeaseUnknown)
+            || self.contacts.peers_in_reach().is_empty()
     }
 
     /// Returns this process's timer for a lease, and its deadline.
     fn own_timer(&self, lease: &LeaseId) -> Option<(OpId, u64)> {
-        let mut own = self.replica.map.timers.of(lease).iter().filter(|timer| timer.id.run == self.replica.run);
+        let mut own = self
+            .replica
+            .map
+            .timers
+            .of(lease)
+            .iter()
+            .filter(|timer| timer.id.run == self.replica.run);
         own.find_map(|timer| Some((timer.id, *self.own.deadlines_ms.get(&timer.id.number)?)))
     }
 
     /// Returns how much of their ttl the timers of another process have used up by its silence.
     fn used_ms(&self, run: Run, now: Now) -> u64 {
-        self.contacts.heartbeats.silence_ms(run, now).unwrap_or(u64::MAX).saturating_sub(SILENCE_EXTRA_MS)
+        self.contacts
+            .heartbeats
+            .silence_ms(run, now)
+            .unwrap_or(u64::MAX)
+            .saturating_sub(SILENCE_EXTRA_MS)
     }
 
     fn token_state(&self, lease: &LeaseId, token: &Token) -> TokenState {
@@ -135,13 +149,24 @@ impl LeaseView<'_> {
         let map = &self.replica.map;
         let id = OpId::of(token);
         let Some(grant) = map.grants.get(id) else {
-            return if map.version.covers(id) { TokenState::Ended } else { TokenState::Unconfirmed };
+            return if map.version.covers(id) {
+                TokenState::Ended
+            } else {
+                TokenState::Unconfirmed
+            };
         };
         if grant.token() != *token || grant.lease.as_ref() != Some(lease) {
             return TokenState::Ended;
         }
-        let shown = map.grants.slot(&grant.holder).and_then(|slot| ShownEntry::of(slot, &map.grants.visibility));
-        if shown.is_some_and(|shown| shown.has(token)) { TokenState::Held } else { TokenState::Unconfirmed }
+        let shown = map
+            .grants
+            .slot(&grant.holder)
+            .and_then(|slot| ShownEntry::of(slot, &map.grants.visibility));
+        if shown.is_some_and(|shown| shown.has(token)) {
+            TokenState::Held
+        } else {
+            TokenState::Unconfirmed
+        }
     }
 
     /// Returns a live lease with a page of its entries.
@@ -151,7 +176,8 @@ impl LeaseView<'_> {
         }
         let terms = self.terms(lease).expect("a live lease has a timer");
         let bound = self.replica.map.grants.bound_after(lease, page.after.as_deref());
-        let bound = bound.map(entries::of_grant).map(|entry| (lease::cursor(&entry.holder), Some(entry)));
+        let bound =
+            bound.map(entries::of_grant).map(|entry| (lease::cursor(&entry.holder), Some(entry)));
         let (entries, next) = cut_page(bound, page.limit, |entry| entry.meta.size());
         let expires_in_ms = self.time_left_ms(lease, now).min(TTL_MS_MAX);
         Answer::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
@@ -164,15 +190,21 @@ impl LeaseView<'_> {
             return deadline_ms.saturating_sub(now.ms);
         }
         let timers = self.replica.map.timers.of(lease).iter();
-        timers.map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.run, now))).max().unwrap_or(0)
+        timers
+            .map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.run, now)))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Lists the leases that are alive here, optionally only those of one credential.
     pub fn list(&self, page: &Page, of: Option<&CredentialName>) -> Answer {
         let timers = &self.replica.map.timers;
-        let is_listed = |terms: &Arc<LeaseTimer>| may_act(of, terms) && timers.state(&terms.lease) == LeaseState::Live;
+        let is_listed = |terms: &Arc<LeaseTimer>| {
+            may_act(of, terms) && timers.state(&terms.lease) == LeaseState::Live
+        };
         let listed = |lease| self.terms(lease).filter(is_listed).map(|terms| info(&terms));
-        let (leases, next) = cut_page(timers.page(page, of).map(|lease| (lease, listed(lease))), page.limit, |_| 0);
+        let (leases, next) =
+            cut_page(timers.page(page, of).map(|lease| (lease, listed(lease))), page.limit, |_| 0);
         Answer::Leases { leases, next }
     }
 }
@@ -192,12 +224,18 @@ impl LeaseHandler<'_> {
 
     /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
-        let ttls = keep.leases.iter().map(|lease| self.keep_one_alive(lease, keep.by.as_ref())).collect::<Vec<_>>();
+        let ttls = keep
+            .leases
+            .iter()
+            .map(|lease| self.keep_one_alive(lease, keep.by.as_ref()))
+            .collect::<Vec<_>>();
         // Only of the leases that were kept alive, so that nobody acknowledges another's records.
-        let kept = keep.leases.iter().zip(&ttls).filter(|(_, ttl)| ttl.is_ok()).map(|(lease, _)| lease);
+        let kept =
+            keep.leases.iter().zip(&ttls).filter(|(_, ttl)| ttl.is_ok()).map(|(lease, _)| lease);
         let kept = kept.collect::<BTreeSet<_>>();
         for loser in keep.seen.iter().filter_map(|record| OpId::parse(record.as_str())) {
-            let lease = self.replica.map.records.get(loser).and_then(|record| record.defeat.lease.as_ref());
+            let lease =
+                self.replica.map.records.get(loser).and_then(|record| record.defeat.lease.as_ref());
             if lease.is_some_and(|lease| kept.contains(lease)) {
                 self.replica.acknowledge(loser, self.now);
             }
@@ -208,21 +246,39 @@ impl LeaseHandler<'_> {
             let expires_in_ms = ttl?;
             let view = self.view();
             let map = &self.replica.map;
-            let those =
-                |state| tokens.iter().copied().filter(|token| view.token_state(lease, token) == state).collect();
+            let those = |state| {
+                tokens
+                    .iter()
+                    .copied()
+                    .filter(|token| view.token_state(lease, token) == state)
+                    .collect()
+            };
             let ended = those(TokenState::Ended);
             let unconfirmed = those(TokenState::Unconfirmed);
-            let lost = map.records.lost(lease).take(room).map(|record| record.shown()).collect::<Vec<_>>();
+            let lost =
+                map.records.lost(lease).take(room).map(|record| record.shown()).collect::<Vec<_>>();
             room -= lost.len();
-            Ok(KeepAliveReply { expires_in_ms, digest: map.grants.digest(lease), ended, unconfirmed, lost })
+            Ok(KeepAliveReply {
+                expires_in_ms,
+                digest: map.grants.digest(lease),
+                ended,
+                unconfirmed,
+                lost,
+            })
         });
         replies.collect()
     }
 
     /// Keeps one lease alive, and returns its ttl.
-    fn keep_one_alive(&mut self, lease: &LeaseId, by: Option<&CredentialName>) -> Result<u64, Refusal> {
+    fn keep_one_alive(
+        &mut self,
+        lease: &LeaseId,
+        by: Option<&CredentialName>,
+    ) -> Result<u64, Refusal> {
         // After a pause, thousands of timers may wait for their turn to be ended.
-        if let Some((timer, _)) = self.view().own_timer(lease).filter(|(_, ms)| self.now.ms >= ms + EXTRA_MS) {
+        if let Some((timer, _)) =
+            self.view().own_timer(lease).filter(|(_, ms)| self.now.ms >= ms + EXTRA_MS)
+        {
             self.end_timers(vec![timer]);
         }
         self.view().refusal(lease).map_or(Ok(()), Err)?;
@@ -232,11 +288,17 @@ impl LeaseHandler<'_> {
         }
         match self.view().own_timer(lease) {
             Some((timer, deadline_ms)) => {
-                self.own.deadlines_ms.insert(timer.number, deadline_ms.max(self.now.ms + terms.ttl_ms));
+                self.own
+                    .deadlines_ms
+                    .insert(timer.number, deadline_ms.max(self.now.ms + terms.ttl_ms));
             }
             None => {
                 let stamp = self.replica.next_stamp(self.now);
-                self.start_timer(LeaseTimer { id: stamp.id, hlc: stamp.hlc, ..LeaseTimer::clone(&terms) });
+                self.start_timer(LeaseTimer {
+                    id: stamp.id,
+                    hlc: stamp.hlc,
+                    ..LeaseTimer::clone(&terms)
+                });
             }
         }
         Ok(terms.ttl_ms)
@@ -254,7 +316,8 @@ impl LeaseHandler<'_> {
             let timers = &self.replica.map.timers;
             let gone = ended.iter().copied().collect::<BTreeSet<_>>();
             let leases = ended.iter().filter_map(|id| timers.get(*id)).map(|timer| &timer.lease);
-            let all = leases.collect::<BTreeSet<_>>().into_iter().flat_map(|lease| timers.of(lease));
+            let all =
+                leases.collect::<BTreeSet<_>>().into_iter().flat_map(|lease| timers.of(lease));
             let others = all.filter(|timer| !gone.contains(&timer.id)).cloned().collect();
             let stamp = self.replica.next_stamp(self.now);
             let reason = TimerEnd::Expired { others };
@@ -274,7 +337,13 @@ impl LeaseHandler<'_> {
     /// Hides the timers that have run out by the silence of their process, and shows those whose
     /// process was heard after all (protocol A1). Returns whether there may be more.
     pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
-        let runs = self.replica.map.timers.runs().chain(self.contacts.heartbeats.runs()).collect::<BTreeSet<_>>();
+        let runs = self
+            .replica
+            .map
+            .timers
+            .runs()
+            .chain(self.contacts.heartbeats.runs())
+            .collect::<BTreeSet<_>>();
         let is_catching_up = self.contacts.is_catching_up();
         let mut has_more = false;
         for run in runs {
@@ -292,7 +361,9 @@ impl LeaseHandler<'_> {
             };
             let hidden = match self.contacts.liveness_of(run) {
                 Liveness::Alive => 0,
-                Liveness::CatchingUp | Liveness::Down => self.view().used_ms(run, self.now).max(stays_hidden),
+                Liveness::CatchingUp | Liveness::Down => {
+                    self.view().used_ms(run, self.now).max(stays_hidden)
+                }
             };
             has_more |= !self.replica.map.hide_timers(run, hidden);
         }
@@ -308,21 +379,34 @@ impl LeaseHandler<'_> {
         }
         let timers = &self.replica.map.timers;
         let me = self.replica.run;
-        let is_removed = |run: &Run| self.contacts.removed.contains(&run.node) && self.contacts.is_lowest_in_reach();
-        let runs = timers.runs().filter(|run| *run != me && (run.node == me.node || is_removed(run)));
-        let hidden = runs.flat_map(|run| timers.of_run(run).take_while(|timer| !timers.counts(timer)));
+        let is_removed = |run: &Run| {
+            self.contacts.removed.contains(&run.node) && self.contacts.is_lowest_in_reach()
+        };
+        let runs =
+            timers.runs().filter(|run| *run != me && (run.node == me.node || is_removed(run)));
+        let hidden =
+            runs.flat_map(|run| timers.of_run(run).take_while(|timer| !timers.counts(timer)));
         let hidden = hidden.map(|timer| timer.id).take(END_LEN_MAX).collect::<Vec<_>>();
         let has_more = hidden.len() == END_LEN_MAX;
         self.end_timers(hidden);
         has_more
     }
 
-    pub fn create(&mut self, lease: Option<&LeaseId>, ttl_ms: u64, credential: Option<&CredentialName>) -> Executed {
+    pub fn create(
+        &mut self,
+        lease: Option<&LeaseId>,
+        ttl_ms: u64,
+        credential: Option<&CredentialName>,
+    ) -> Executed {
         if let Some(lease) = lease {
             while self.clear_for_reuse(lease, credential) {}
             let is_live = self.view().refusal(lease).is_none();
             match self.view().terms(lease) {
-                Some(timer) if is_live && timer.ttl_ms == ttl_ms && timer.credential.as_ref() == credential => {
+                Some(timer)
+                    if is_live
+                        && timer.ttl_ms == ttl_ms
+                        && timer.credential.as_ref() == credential =>
+                {
                     let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
                     return Executed { outcome, operation: Some(timer.id) };
                 }
@@ -330,14 +414,17 @@ impl LeaseHandler<'_> {
                 // A generated id names the operation that created the lease, and `has_ended` relies
                 // on that. So a client must not make up an id of this form.
                 None if OpId::parse(lease.as_str()).is_some() => return Refusal::LeaseTaken.into(),
-                None if self.replica.map.grants.orphaned().contains_key(lease) => return Refusal::LeaseTaken.into(),
+                None if self.replica.map.grants.orphaned().contains_key(lease) => {
+                    return Refusal::LeaseTaken.into();
+                }
                 None => {}
             }
         }
         let stamp = self.replica.next_stamp(self.now);
         let id = stamp.id;
-        let lease =
-            lease.cloned().unwrap_or_else(|| id.to_string().parse().expect("an operation's id is visible ASCII"));
+        let lease = lease
+            .cloned()
+            .unwrap_or_else(|| id.to_string().parse().expect("an operation's id is visible ASCII"));
         let credential = credential.cloned();
         let hlc = stamp.hlc;
         let timer = LeaseTimer { id, hlc, lease: lease.clone(), ttl_ms, credential, origin: stamp };
@@ -347,13 +434,20 @@ impl LeaseHandler<'_> {
 
     /// Removes some of what is left of a lease that is not live, before its id is used again: the
     /// new lease must not bring the old entries back. Returns whether there may be more.
-    pub fn clear_for_reuse(&mut self, lease: &LeaseId, credential: Option<&CredentialName>) -> bool {
+    pub fn clear_for_reuse(
+        &mut self,
+        lease: &LeaseId,
+        credential: Option<&CredentialName>,
+    ) -> bool {
         let map = &self.replica.map;
         // Beyond a partition the lease may live on. Only its own credential may end it, and only on
         // the side that its holder would have moved to.
         let is_own = self.view().terms(lease).is_none_or(|terms| may_act(credential, &terms));
         let may_end = is_own && self.contacts.has_majority();
-        if OpId::parse(lease.as_str()).is_some() || map.timers.state(lease) == LeaseState::Live || !may_end {
+        if OpId::parse(lease.as_str()).is_some()
+            || map.timers.state(lease) == LeaseState::Live
+            || !may_end
+        {
             return false;
         }
         let timers = map.timers.of(lease).iter().map(|timer| timer.id).collect();
@@ -382,7 +476,11 @@ impl LeaseHandler<'_> {
         let grants = self.replica.map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect();
         let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect();
         let stamp = self.replica.next_stamp(self.now);
-        self.replica.commit(Operation::EndTimers { stamp, timers, reason: TimerEnd::Revoked { grants } });
+        self.replica.commit(Operation::EndTimers {
+            stamp,
+            timers,
+            reason: TimerEnd::Revoked { grants },
+        });
         stamp.id
     }
 
@@ -399,5 +497,9 @@ pub fn may_act(by: Option<&CredentialName>, terms: &LeaseTimer) -> bool {
 }
 
 fn info(terms: &LeaseTimer) -> LeaseInfo {
-    LeaseInfo { lease: terms.lease.clone(), ttl_ms: terms.ttl_ms, credential: terms.credential.clone() }
+    LeaseInfo {
+        lease: terms.lease.clone(),
+        ttl_ms: terms.ttl_ms,
+        credential: terms.credential.clone(),
+    }
 }

@@ -47,7 +47,8 @@ impl RunLog {
     fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &Operation>> {
         let has_first = self.first.max(self.valid_from) <= covered + 1;
         let is_complete = has_first && self.first + self.operations.len() as u64 == last + 1;
-        is_complete.then(|| self.operations.range((covered + 1 - self.first) as usize..).map(Box::as_ref))
+        is_complete
+            .then(|| self.operations.range((covered + 1 - self.first) as usize..).map(Box::as_ref))
     }
 }
 
@@ -100,7 +101,9 @@ impl OperationLog {
     /// Returns an operation, if it is kept.
     pub fn get(&self, id: OpId) -> Option<&Operation> {
         let log = self.runs.get(&id.run).filter(|log| id.number >= log.valid_from)?;
-        log.operations.get(usize::try_from(id.number.checked_sub(log.first)?).ok()?).map(Box::as_ref)
+        log.operations
+            .get(usize::try_from(id.number.checked_sub(log.first)?).ok()?)
+            .map(Box::as_ref)
     }
 
     /// Returns the operations that `have` covers and `lacking` does not, in the order of each run,
@@ -183,12 +186,18 @@ mod tests {
     fn the_log_is_bounded_by_bytes_and_keeps_nothing_of_an_old_run() {
         let mut log = OperationLog::new(200_000, 64 << 20);
         let id = |number| OpId { run: Run { node: 1, bits: u64::from(number > 1_000) }, number };
-        let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<quorate_api::Meta>().unwrap();
+        let meta =
+            format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<quorate_api::Meta>().unwrap();
         for number in 1..=6_000 {
-            let change = MetaChange { stamp: Stamp { hlc: number, id: id(number) }, meta: meta.clone() };
+            let change =
+                MetaChange { stamp: Stamp { hlc: number, id: id(number) }, meta: meta.clone() };
             log.push(Operation::SetMeta { grant: id(1), change });
         }
-        assert!(log.get(id(1)).is_none() && log.get(id(1_001)).is_none() && log.get(id(6_000)).is_some());
+        assert!(
+            log.get(id(1)).is_none()
+                && log.get(id(1_001)).is_none()
+                && log.get(id(6_000)).is_some()
+        );
         assert!(log.bytes <= log.bytes_max);
         assert_eq!(log.runs.len(), 1);
     }

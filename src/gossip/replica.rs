@@ -36,7 +36,14 @@ impl Replica {
     pub fn new(run: Run, visibility: Visibility, log: OperationLog, clock: HybridClock) -> Self {
         let mut map = ReplicatedMap::new(visibility);
         map.hide_timers(run, 0);
-        Self { run, map, log, clock, early: EarlyOperations::default(), events: EventQueue::default() }
+        Self {
+            run,
+            map,
+            log,
+            clock,
+            early: EarlyOperations::default(),
+            events: EventQueue::default(),
+        }
     }
 
     /// Panics if a rule that is listed above the type is broken. The map is visited only if it has
@@ -48,7 +55,10 @@ impl Replica {
         }
         self.map.assert_invariants();
         for next in self.map.version.iter().map(|(run, last)| OpId { run, number: last + 1 }) {
-            assert!(!self.early.contains(next), "an early operation is applied once it is the next");
+            assert!(
+                !self.early.contains(next),
+                "an early operation is applied once it is the next"
+            );
             assert!(self.log.get(next).is_none(), "the log has only applied operations");
         }
     }
@@ -68,7 +78,11 @@ impl Replica {
             }
             // Somebody ended this number before it was given out (protocol T5): an operation that
             // does nothing takes it, or the next grant would end at once.
-            self.commit(Operation::Remove { stamp, grants: Vec::new(), reason: RemoveReason::Given });
+            self.commit(Operation::Remove {
+                stamp,
+                grants: Vec::new(),
+                reason: RemoveReason::Given,
+            });
         }
     }
 
@@ -81,7 +95,11 @@ impl Replica {
     pub fn remove_all(&mut self, grants: &[OpId], reason: &RemoveReason, now: Now) {
         for grants in grants.chunks(REMOVE_LEN_MAX) {
             let stamp = self.next_stamp(now);
-            self.commit(Operation::Remove { stamp, grants: grants.to_vec(), reason: reason.clone() });
+            self.commit(Operation::Remove {
+                stamp,
+                grants: grants.to_vec(),
+                reason: reason.clone(),
+            });
         }
     }
 
@@ -109,7 +127,9 @@ impl Replica {
 
     /// Applies the operations of a run that waited for earlier ones.
     fn apply_early(&mut self, run: Run, now: Now) {
-        while let Some(operation) = self.early.take(OpId { run, number: self.map.version.get(run) + 1 }) {
+        while let Some(operation) =
+            self.early.take(OpId { run, number: self.map.version.get(run) + 1 })
+        {
             self.clock.observe(operation.stamp().hlc, now);
             assert_eq!(self.apply(operation), ApplyResult::Now, "it is the next of its run");
         }

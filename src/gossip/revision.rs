@@ -50,10 +50,16 @@ impl RevisionParts {
         let Revision::Ap(text) = revision else { return Self::default() };
         let (applied, position) = text.split_once('~').unwrap_or((text, text));
         let applied = match Token::parse(Mode::Ap, applied) {
-            Ok(Token::Ap(token)) => Some(VersionVector::from_iter([(OpId::of(&token).run, token.number)])),
+            Ok(Token::Ap(token)) => {
+                Some(VersionVector::from_iter([(OpId::of(&token).run, token.number)]))
+            }
             _ => VersionVector::parse(applied),
         };
-        Self { applied, position: OpId::parse(position).map(|id| EventPosition { run: id.run, next: id.number }) }
+        Self {
+            applied,
+            position: OpId::parse(position)
+                .map(|id| EventPosition { run: id.run, next: id.number }),
+        }
     }
 }
 
@@ -61,9 +67,10 @@ impl RevisionParts {
 /// operation of the answering process instead.
 pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
     let applied = match map.revision() {
-        Revision::Ap(text) if text.len() > TEXT_LEN_MAX => {
-            entries::revision(Stamp { hlc: 0, id: OpId { run: position.run, number: map.version.get(position.run) } })
-        }
+        Revision::Ap(text) if text.len() > TEXT_LEN_MAX => entries::revision(Stamp {
+            hlc: 0,
+            id: OpId { run: position.run, number: map.version.get(position.run) },
+        }),
         short => short,
     };
     // Answers are ahead of the events until a long lease is recounted, so no position fits them. If
@@ -85,7 +92,8 @@ mod tests {
 
     fn map(runs: u64) -> ReplicatedMap {
         let mut map = ReplicatedMap::default();
-        let others = (0..runs).map(|at| (Run { node: at % 5 + 1, bits: u64::MAX - at }, 1_000_000 + at));
+        let others =
+            (0..runs).map(|at| (Run { node: at % 5 + 1, bits: u64::MAX - at }, 1_000_000 + at));
         map.version = others.chain([(RUN, 7)]).collect();
         map
     }
@@ -93,8 +101,14 @@ mod tests {
     #[test]
     fn an_answer_names_what_was_applied_and_where_a_watch_continues() {
         let parts = RevisionParts::of(&of_answer(&map(100), POSITION));
-        assert_eq!(parts, RevisionParts { applied: Some(map(100).version), position: Some(POSITION) });
-        assert_eq!(RevisionParts::of(&POSITION.revision()), RevisionParts { applied: None, position: Some(POSITION) });
+        assert_eq!(
+            parts,
+            RevisionParts { applied: Some(map(100).version), position: Some(POSITION) }
+        );
+        assert_eq!(
+            RevisionParts::of(&POSITION.revision()),
+            RevisionParts { applied: None, position: Some(POSITION) }
+        );
     }
 
     #[test]
@@ -107,7 +121,11 @@ mod tests {
     #[test]
     fn a_made_up_revision_has_no_parts() {
         for text in ["", "~", "1.2", "!", "1.2.3.4.5"] {
-            assert_eq!(RevisionParts::of(&Revision::Ap(text.into())), RevisionParts::default(), "{text}");
+            assert_eq!(
+                RevisionParts::of(&Revision::Ap(text.into())),
+                RevisionParts::default(),
+                "{text}"
+            );
         }
     }
 }

@@ -121,8 +121,11 @@ impl SyncHandler<'_> {
     /// Sends every peer what is new, unless a push to it is under way.
     pub fn push_to_all(&mut self, effects: &mut Effects) {
         let last = self.replica.own_number();
-        let waits = |peer: &Peer| peer.pushed < last && peer.push_due_ms.is_none() && peer.liveness != Liveness::Down;
-        let waiting = self.contacts.peers.iter().filter(|(_, peer)| waits(peer)).map(|(node, _)| *node);
+        let waits = |peer: &Peer| {
+            peer.pushed < last && peer.push_due_ms.is_none() && peer.liveness != Liveness::Down
+        };
+        let waiting =
+            self.contacts.peers.iter().filter(|(_, peer)| waits(peer)).map(|(node, _)| *node);
         for node in waiting.collect::<Vec<_>>() {
             self.push_to(node, effects);
         }
@@ -139,9 +142,14 @@ impl SyncHandler<'_> {
             return;
         }
         let lacking = VersionVector::from_iter([(run, peer.pushed)]);
-        let missing = self.replica.log.missing(&VersionVector::from_iter([(run, last)]), &lacking, BATCH_BYTES_MAX);
+        let missing = self.replica.log.missing(
+            &VersionVector::from_iter([(run, last)]),
+            &lacking,
+            BATCH_BYTES_MAX,
+        );
         // Skip operations that are no longer kept. The peer notices the gap and pulls.
-        peer.pushed = missing.as_ref().and_then(|(all, _)| all.last()).map_or(last, |last| last.id().number);
+        peer.pushed =
+            missing.as_ref().and_then(|(all, _)| all.last()).map_or(last, |last| last.id().number);
         if let Some((operations, _)) = missing {
             peer.push_due_ms = Some(due_ms);
             self.contacts.post_by_any_way(node, Message::Push { operations }, effects);
@@ -154,7 +162,8 @@ impl SyncHandler<'_> {
         let last = self.replica.own_number();
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
             let confirmed = peer.applied.get(run);
-            peer.pushed = if last.saturating_sub(confirmed) > RESUME_MAX { last } else { confirmed };
+            peer.pushed =
+                if last.saturating_sub(confirmed) > RESUME_MAX { last } else { confirmed };
             peer.push_due_ms = None;
             self.push_to(node, effects);
         }
@@ -163,7 +172,8 @@ impl SyncHandler<'_> {
     /// Repeats pushes that were not confirmed in time.
     fn push_again(&mut self, effects: &mut Effects) {
         let is_late = |peer: &Peer| peer.push_due_ms.is_some_and(|due_ms| due_ms <= self.now.ms);
-        let late = self.contacts.peers.iter().filter(|(_, peer)| is_late(peer)).map(|(node, _)| *node);
+        let late =
+            self.contacts.peers.iter().filter(|(_, peer)| is_late(peer)).map(|(node, _)| *node);
         for node in late.collect::<Vec<_>>() {
             self.contacts.has_not_answered(node);
             self.resume_pushes(node, effects);
@@ -174,7 +184,11 @@ impl SyncHandler<'_> {
         let Some(pushed @ OpId { run, .. }) = operations.last().map(Operation::id) else { return };
         // At a heal, a push can come before the pong. Its grants must not withdraw others before
         // this node has caught up (protocol A5), and the pull will bring them.
-        if self.contacts.members().any(|(node, peer)| node == from && peer.liveness == Liveness::Down) {
+        if self
+            .contacts
+            .members()
+            .any(|(node, peer)| node == from && peer.liveness == Liveness::Down)
+        {
             return;
         }
         self.replica.apply_all(operations, self.now);
@@ -212,11 +226,19 @@ impl SyncHandler<'_> {
         }
     }
 
-    pub fn on_vector(&mut self, from: NodeId, theirs: VersionVector, answer: bool, effects: &mut Effects) {
+    pub fn on_vector(
+        &mut self,
+        from: NodeId,
+        theirs: VersionVector,
+        answer: bool,
+        effects: &mut Effects,
+    ) {
         self.contacts.set_applied(from, &theirs, effects);
         let ours = &self.replica.map.version;
         if answer && !theirs.covers_all(ours) {
-            effects.push(self.contacts.post(from, Message::Vector { version: ours.clone(), answer: false }));
+            effects.push(
+                self.contacts.post(from, Message::Vector { version: ours.clone(), answer: false }),
+            );
         }
         if !ours.covers_all(&theirs) {
             self.exchange.behind.entry(from).or_insert((self.now.ms + PUSH_TIME_MS, theirs));
@@ -225,7 +247,9 @@ impl SyncHandler<'_> {
 
     pub fn tick(&mut self, effects: &mut Effects) {
         self.push_again(effects);
-        if let Some(mut pull) = self.exchange.pull.take_if(|pull| self.now.ms >= pull.due_ms && !pull.is_merging()) {
+        if let Some(mut pull) =
+            self.exchange.pull.take_if(|pull| self.now.ms >= pull.due_ms && !pull.is_merging())
+        {
             self.contacts.has_not_answered(pull.from);
             pull.tries += 1;
             // Pages that have already arrived need not be sent again.
@@ -234,7 +258,8 @@ impl SyncHandler<'_> {
             }
         }
         let is_due = |(_, (due_ms, _)): &(&NodeId, &(u64, VersionVector))| self.now.ms >= *due_ms;
-        let due = self.exchange.behind.iter().filter(is_due).map(|(node, _)| *node).collect::<Vec<_>>();
+        let due =
+            self.exchange.behind.iter().filter(is_due).map(|(node, _)| *node).collect::<Vec<_>>();
         for node in due {
             if let Some((_, theirs)) = self.exchange.behind.remove(&node)
                 && !self.replica.map.version.covers_all(&theirs)
@@ -242,7 +267,8 @@ impl SyncHandler<'_> {
                 self.want(node);
             }
         }
-        let returning = self.contacts.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::CatchingUp);
+        let returning =
+            self.contacts.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::CatchingUp);
         for node in returning.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.want(node);
         }
@@ -261,7 +287,11 @@ impl SyncHandler<'_> {
 impl SyncHandler<'_> {
     /// Notes that there is something to pull from the peer.
     pub fn want(&mut self, node: NodeId) {
-        let is_asked = self.exchange.pull.as_ref().is_some_and(|pull| pull.from == node && pull.announced.is_none());
+        let is_asked = self
+            .exchange
+            .pull
+            .as_ref()
+            .is_some_and(|pull| pull.from == node && pull.announced.is_none());
         if !is_asked && !self.exchange.wanted.contains(&node) {
             self.exchange.wanted.push_back(node);
         }
@@ -330,7 +360,14 @@ impl SyncHandler<'_> {
         last.is_none_or(|page| theirs.covers_all(&page.version)).then_some(pull)
     }
 
-    pub fn on_pull(&mut self, from: NodeId, id: u64, receiver: VersionVector, part: PullPart, effects: &mut Effects) {
+    pub fn on_pull(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        receiver: VersionVector,
+        part: PullPart,
+        effects: &mut Effects,
+    ) {
         self.contacts.set_applied(from, &receiver, effects);
         let log = &self.replica.log;
         let version = &self.replica.map.version;
@@ -340,24 +377,38 @@ impl SyncHandler<'_> {
             PullPart::Since(ref since) => (Some(since), None),
             PullPart::After(key) => (None, Some(key)),
         };
-        let operations = lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
+        let operations =
+            lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
         let message = match operations {
             Some((operations, all)) => {
                 let version = version.clone();
                 let is_sure = self.contacts.certainty.is_sure(self.now);
-                Message::Operations(OperationsPage { id, version, operations, more: !all, is_sure, hlc })
+                Message::Operations(OperationsPage {
+                    id,
+                    version,
+                    operations,
+                    more: !all,
+                    is_sure,
+                    hlc,
+                })
             }
             // A half-done merge has removed grants by operations not yet in the vector.
             None if self.exchange.is_merging() => return,
             None => {
-                let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
+                let delta =
+                    Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
                 Message::State(StatePage { id, delta, hlc })
             }
         };
         effects.push(self.contacts.post(from, message));
     }
 
-    pub fn on_operations(&mut self, from: NodeId, page: OperationsPage, effects: &mut Effects) -> PullProgress {
+    pub fn on_operations(
+        &mut self,
+        from: NodeId,
+        page: OperationsPage,
+        effects: &mut Effects,
+    ) -> PullProgress {
         let OperationsPage { id, version, operations, more, is_sure, hlc } = page;
         self.replica.clock.observe(hlc, self.now);
         self.contacts.set_applied(from, &version, effects);
@@ -379,7 +430,8 @@ impl SyncHandler<'_> {
                     state.covered.raise(id.run, id.number);
                 }
                 state.operations.extend(operations);
-                let next_page = state.pages.back().and_then(|page| page.upto.clone()).map(PullPart::After);
+                let next_page =
+                    state.pages.back().and_then(|page| page.upto.clone()).map(PullPart::After);
                 state.is_complete = !more && next_page.is_none();
                 if more { Some(PullPart::Since(state.covered.clone())) } else { next_page }
             }
@@ -393,14 +445,24 @@ impl SyncHandler<'_> {
         if is_merging { PullProgress::Some } else { self.end_pull() }
     }
 
-    pub fn on_state(&mut self, from: NodeId, page: StatePage, effects: &mut Effects) -> PullProgress {
+    pub fn on_state(
+        &mut self,
+        from: NodeId,
+        page: StatePage,
+        effects: &mut Effects,
+    ) -> PullProgress {
         let StatePage { id, delta, hlc } = page;
         self.replica.clock.observe(hlc, self.now);
-        let Some(mut pull) = self.take_pull(from, id, &delta.version) else { return PullProgress::Stale };
+        let Some(mut pull) = self.take_pull(from, id, &delta.version) else {
+            return PullProgress::Stale;
+        };
         // The page omits known entries, which would look removed to a node that lacks them.
         let is_for_me = self.replica.map.version.covers_all(&delta.receiver);
         if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {
-            tracing::warn!(peer = from, "a state that was made for somebody else, or has no end, was dropped");
+            tracing::warn!(
+                peer = from,
+                "a state that was made for somebody else, or has no end, was dropped"
+            );
             return PullProgress::Some;
         }
         if delta.after.is_none() {
@@ -410,7 +472,8 @@ impl SyncHandler<'_> {
             covered.merge(&version);
             let pages = VecDeque::new();
             let operations = VecDeque::new();
-            pull.state = Some(PulledState { pages, version, operations, covered, is_complete: false });
+            pull.state =
+                Some(PulledState { pages, version, operations, covered, is_complete: false });
         }
         let Some(state) = &mut pull.state else { return PullProgress::Some };
         // New operations are fetched between the pages: the peer may not keep them until the end.
@@ -455,8 +518,17 @@ impl SyncHandler<'_> {
     fn end_pull(&mut self) -> PullProgress {
         let Some(pull) = self.exchange.pull.take() else { return PullProgress::Stale };
         self.contacts.has_answered(pull.from);
-        let is_covered = pull.announced.is_some_and(|announced| self.replica.map.version.covers_all(&announced));
-        let is_new = self.contacts.peers.get(&pull.from).is_some_and(|peer| pull.begun_ms >= peer.returned_ms);
-        if is_covered && is_new { PullProgress::CaughtUp { is_sure: pull.is_sure } } else { PullProgress::Ended }
+        let is_covered =
+            pull.announced.is_some_and(|announced| self.replica.map.version.covers_all(&announced));
+        let is_new = self
+            .contacts
+            .peers
+            .get(&pull.from)
+            .is_some_and(|peer| pull.begun_ms >= peer.returned_ms);
+        if is_covered && is_new {
+            PullProgress::CaughtUp { is_sure: pull.is_sure }
+        } else {
+            PullProgress::Ended
+        }
     }
 }

@@ -18,17 +18,28 @@ const OPERATION_BYTES_MAX: usize = 16 << 20;
 /// raises that number.
 pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
     let vector = |version: &VersionVector| is_possible_vector(version, me, last);
-    let all = |operations: &[Operation]| operations.iter().all(|operation| is_possible_operation(operation, me, last));
+    let all = |operations: &[Operation]| {
+        operations.iter().all(|operation| is_possible_operation(operation, me, last))
+    };
     match message {
         Message::Push { operations } => all(operations),
         Message::Confirmed { last: id } => is_possible_id(*id, me, last),
         Message::Applied { version, .. } | Message::Vector { version, .. } => vector(version),
-        Message::Pull { version, part: PullPart::Since(since), .. } => vector(version) && vector(since),
-        Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => vector(version),
-        Message::Operations(OperationsPage { version, operations, .. }) => vector(version) && all(operations),
+        Message::Pull { version, part: PullPart::Since(since), .. } => {
+            vector(version) && vector(since)
+        }
+        Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => {
+            vector(version)
+        }
+        Message::Operations(OperationsPage { version, operations, .. }) => {
+            vector(version) && all(operations)
+        }
         Message::State(page) => is_consistent(&page.delta, me, last),
         Message::GreetingOfNextVersion => true,
-        Message::Ping(_) | Message::Pong { .. } | Message::AskApplied { .. } | Message::Compare { .. } => true,
+        Message::Ping(_)
+        | Message::Pong { .. }
+        | Message::AskApplied { .. }
+        | Message::Compare { .. } => true,
     }
 }
 

@@ -90,7 +90,8 @@ fn children_of(pid: RawPid) -> Vec<RawPid> {
 fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
     use std::fs;
     // The name of a process is in these files, and can have any bytes.
-    let read = |path: String| fs::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
+    let read =
+        |path: String| fs::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
     let parent = |pid: RawPid| {
         let stat = read(format!("/proc/{pid}/stat"))?;
         Some((pid, stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?))
@@ -99,7 +100,11 @@ fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
     let ids = |process: &str| -> Option<Vec<RawPid>> {
         let status = read(format!("/proc/{process}/status"))?;
         let line = |name| status.lines().find_map(|line| line.strip_prefix(name));
-        line("NSpid:").or_else(|| line("Pid:"))?.split_whitespace().map(|id| id.parse().ok()).collect()
+        line("NSpid:")
+            .or_else(|| line("Pid:"))?
+            .split_whitespace()
+            .map(|id| id.parse().ok())
+            .collect()
     };
     let Some(own) = ids("self") else { return Vec::new() };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -110,18 +115,27 @@ fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
     };
     let parents = entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?));
     let is_spared = |pid| is_spared(local(pid));
-    below(own[0], &parents.collect(), children_of, is_spared).into_iter().filter_map(local).collect()
+    below(own[0], &parents.collect(), children_of, is_spared)
+        .into_iter()
+        .filter_map(local)
+        .collect()
 }
 
 #[cfg(not(target_os = "linux"))]
 fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
     let table = std::process::Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
-    let table = String::from_utf8(table.map(|table| table.stdout).unwrap_or_default()).unwrap_or_default();
+    let table =
+        String::from_utf8(table.map(|table| table.stdout).unwrap_or_default()).unwrap_or_default();
     let parents = table.lines().filter_map(|line| {
         let mut ids = line.split_whitespace().map(str::parse);
         Some((ids.next()?.ok()?, ids.next()?.ok()?))
     });
-    below(std::process::id() as RawPid, &parents.collect(), |_| Vec::new(), |pid| is_spared(Some(pid)))
+    below(
+        std::process::id() as RawPid,
+        &parents.collect(),
+        |_| Vec::new(),
+        |pid| is_spared(Some(pid)),
+    )
 }
 
 #[cfg(test)]

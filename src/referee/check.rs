@@ -99,7 +99,8 @@ pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory,
         return Err(CheckError::NoRegisters { file: file.to_owned() });
     }
     let began = Instant::now();
-    let mut checked = history.check(options.initial.as_ref(), &Budget::until(&|| began.elapsed() >= options.budget));
+    let mut checked = history
+        .check(options.initial.as_ref(), &Budget::until(&|| began.elapsed() >= options.budget));
     match (&mut checked.result, &history) {
         (CheckResult::NotLinearizable(violation), History::Own { .. }) => {
             if let Some(reason) = in_words(&text, violation) {
@@ -119,8 +120,9 @@ fn in_words(text: &str, violation: &Counterexample) -> Option<String> {
     let events = own::events(text).ok()?;
     let answer = events.get(violation.at as usize)?;
     let calls = ops::pair(&events, ServerNaming::Numbered);
-    let is_culprit =
-        |call: &&ClientOp| Process::Client(call.process) == answer.process && call.ended == Some(answer.time);
+    let is_culprit = |call: &&ClientOp| {
+        Process::Client(call.process) == answer.process && call.ended == Some(answer.time)
+    };
     Some(linearizable::reason(calls.iter().find(is_culprit)?, &violation.states_before))
 }
 
@@ -132,19 +134,28 @@ fn read_text(file: &Path) -> Result<String, CheckError> {
         return refused("this is a directory. Give the history.edn or history.ndjson in it");
     }
     let mut bytes = Vec::new();
-    File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(unreadable)?;
+    File::open(file)
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(unreadable)?;
     match bytes[..] {
-        [0x1f, 0x8b, ..] | [b'P', b'K', 3, 4, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [0xfd, b'7', b'z', ..] => {
-            refused("this file is compressed. Unpack it first")
+        [0x1f, 0x8b, ..]
+        | [b'P', b'K', 3, 4, ..]
+        | [0x28, 0xb5, 0x2f, 0xfd, ..]
+        | [0xfd, b'7', b'z', ..] => refused("this file is compressed. Unpack it first"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            refused("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`")
         }
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => refused("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`"),
         _ if is_binary(&bytes) => refused(
-            "this is not text. In place of Jepsen's test.fressian or test.jepsen, give the history.edn beside it",
+            "this is not text. In place of Jepsen's test.fressian or test.jepsen, give the \
+             history.edn beside it",
         ),
         _ if bytes.len() as u64 > FILE_BYTES_MAX => {
             refused("this file is larger than 512 MiB. Check the history of each key by itself")
         }
-        _ => Ok(String::from_utf8_lossy(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes)).into_owned()),
+        _ => {
+            Ok(String::from_utf8_lossy(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes))
+                .into_owned())
+        }
     }
 }
 
@@ -203,16 +214,24 @@ fn parse_expected(text: &str) -> Result<Vec<ExpectedResult>, FormatError> {
     let (_, header) = lines.next().ok_or_else(|| FormatError::new(1, "the list is empty"))?;
     let columns: Vec<&str> = header.split('\t').map(str::trim).collect();
     let column = |names: &[&str]| columns.iter().position(|column| names.contains(column));
-    let (Some(file), Some(verdict)) = (column(&["name", "file"]), column(&["expected", "verdict"])) else {
-        return Err(FormatError::new(1, "the header names the columns, among them name and expected"));
+    let (Some(file), Some(verdict)) = (column(&["name", "file"]), column(&["expected", "verdict"]))
+    else {
+        return Err(FormatError::new(
+            1,
+            "the header names the columns, among them name and expected",
+        ));
     };
     let model = column(&["model"]);
     lines
         .map(|(index, line)| {
             let error = |message: String| FormatError::new(index + 1, message);
             let fields: Vec<&str> = line.split('\t').map(str::trim).collect();
-            let field =
-                |at: usize| fields.get(at).copied().ok_or_else(|| error(format!("column {} is missing", at + 1)));
+            let field = |at: usize| {
+                fields
+                    .get(at)
+                    .copied()
+                    .ok_or_else(|| error(format!("column {} is missing", at + 1)))
+            };
             let word = field(verdict)?;
             let model = match model.map(field).transpose()? {
                 None | Some("" | "-") => None,
@@ -221,14 +240,19 @@ fn parse_expected(text: &str) -> Result<Vec<ExpectedResult>, FormatError> {
             Ok(ExpectedResult {
                 file: field(file)?.to_owned(),
                 model,
-                verdict: ResultKind::parse(word).ok_or_else(|| error(format!("{word:?} is not a verdict")))?,
+                verdict: ResultKind::parse(word)
+                    .ok_or_else(|| error(format!("{word:?} is not a verdict")))?,
             })
         })
         .collect()
 }
 
 /// Checks one file of a list in `dir`. A model in `options` replaces the one in the list.
-pub fn compare_results(expected: &ExpectedResult, dir: &Path, options: &CheckOptions) -> ComparedResult {
+pub fn compare_results(
+    expected: &ExpectedResult,
+    dir: &Path,
+    options: &CheckOptions,
+) -> ComparedResult {
     let options = CheckOptions { model: options.model.or(expected.model), ..options.clone() };
     ComparedResult {
         file: expected.file.clone(),

@@ -81,7 +81,8 @@ async fn run_all(
         (!entrant.system.abilities().leader, !entrant.decides)
     });
     let mut plan = comparison.plan.clone();
-    let systems: Vec<String> = comparison.entrants.iter().map(|entrant| entrant.system.name().to_owned()).collect();
+    let systems: Vec<String> =
+        comparison.entrants.iter().map(|entrant| entrant.system.name().to_owned()).collect();
     let mut set = RunSet {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: comparison.plan.seed,
@@ -102,7 +103,11 @@ async fn run_all(
         };
         if let Some(why) = entrant.system.missing() {
             if entrant.decides {
-                return Err(RunnerError::Start { system: name.to_owned(), why: anyhow::anyhow!(why) }.into());
+                return Err(RunnerError::Start {
+                    system: name.to_owned(),
+                    why: anyhow::anyhow!(why),
+                }
+                .into());
             }
             skip(why)?;
             continue;
@@ -116,17 +121,22 @@ async fn run_all(
         let convergence = pace.convergence.unwrap_or_default();
         settings.agree_within = settings.agree_within.max(convergence + Duration::from_secs(2));
         let on_phase = |phase: &str| on_progress(name, phase);
-        let recorded = match runner::run(&*entrant.system, &plan, nodes, settings, stop.clone(), &on_phase).await {
-            Ok(recorded) => recorded,
-            // If a system that does not decide cannot run here, the others still can.
-            Err(why @ (RunnerError::Start { .. } | RunnerError::Breakdown { .. } | RunnerError::Nemesis { .. }))
-                if !entrant.decides =>
+        let recorded =
+            match runner::run(&*entrant.system, &plan, nodes, settings, stop.clone(), &on_phase)
+                .await
             {
-                skip(why.to_string())?;
-                continue;
-            }
-            Err(why) => return Err(why.into()),
-        };
+                Ok(recorded) => recorded,
+                // If a system that does not decide cannot run here, the others still can.
+                Err(
+                    why @ (RunnerError::Start { .. }
+                    | RunnerError::Breakdown { .. }
+                    | RunnerError::Nemesis { .. }),
+                ) if !entrant.decides => {
+                    skip(why.to_string())?;
+                    continue;
+                }
+                Err(why) => return Err(why.into()),
+            };
         if set.schedule.is_null() {
             write_schedule(&comparison.out, &recorded.schedule)?;
             plan = recorded.schedule.clone().into();
@@ -142,8 +152,10 @@ async fn run_all(
 
 fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> FinishedRun {
     let required = recorded.schedule.kinds().iter().map(ToString::to_string).collect();
-    let mut facts =
-        vec![Fact::new("took", format!("{:.1} s, starting and stopping included", recorded.took.as_secs_f64()))];
+    let mut facts = vec![Fact::new(
+        "took",
+        format!("{:.1} s, starting and stopping included", recorded.took.as_secs_f64()),
+    )];
     facts.extend(recorded.facts.into_iter().map(|(what, value)| Fact::new(what, value)));
     let pace = entrant.system.pace();
     for (what, bound) in [
@@ -188,7 +200,12 @@ fn write_schedule(out: &Path, schedule: &Schedule) -> Result<(), CompareError> {
     fs::write(&path, text + "\n").map_err(|error| CompareError::Unwritable { path, error })
 }
 
-fn write_history(out: &Path, run: &FinishedRun, set: &RunSet, systems: &[String]) -> Result<(), CompareError> {
+fn write_history(
+    out: &Path,
+    run: &FinishedRun,
+    set: &RunSet,
+    systems: &[String],
+) -> Result<(), CompareError> {
     let dir = out.join(&run.header.system);
     let path = dir.join(HISTORY_FILE);
     fs::create_dir_all(&dir)

@@ -62,7 +62,8 @@ pub use quorate_check::{CheckResult, export};
 
 pub use crate::analysis::words::plural;
 pub use crate::check::{
-    CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results, read_expected,
+    CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results,
+    read_expected,
 };
 pub use crate::compare::{CompareError, Comparison, Entrant, compare};
 pub use crate::formats::{History, read_history};
@@ -76,21 +77,24 @@ pub use crate::run::faults::plan::{FaultPlan, PlanError};
 pub use crate::run::faults::schedule::{Schedule, ScheduleError};
 pub use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 pub use crate::run::history::{
-    Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState, Header, HistoryEvent, JoinResult,
-    KeepAliveResult, MembersResult, Operation, Process, RegisterResult, Side, View, WhereisResult,
+    Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState, Header,
+    HistoryEvent, JoinResult, KeepAliveResult, MembersResult, Operation, Process, RegisterResult,
+    Side, View, WhereisResult,
 };
 pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{
-    Abilities, Completion, CorruptionOutcome, Pace, Promises, Reach, Running, StartFailure, System, SystemClient,
-    WARNING, Watcher,
+    Abilities, Completion, CorruptionOutcome, Pace, Promises, Reach, Running, StartFailure, System,
+    SystemClient, WARNING, Watcher,
 };
 pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
 pub use crate::saved::{ReadError, read_runs};
 pub use crate::systems::leftovers::CleanError;
 pub use crate::systems::process::shell_word;
-pub use crate::systems::{SystemChoiceError, SystemFileError, TestEnvironment, decides, system_named, system_names};
+pub use crate::systems::{
+    SystemChoiceError, SystemFileError, TestEnvironment, decides, system_named, system_names,
+};
 
 /// For this project's tests and benchmarks. Anything here may change in any release.
 #[doc(hidden)]
@@ -113,7 +117,9 @@ pub mod internals {
         pub use crate::systems::disk::{FileSystem, NodeDisk};
         pub use crate::systems::network::Network;
         pub use crate::systems::process::{ChildSpawner, missing_program};
-        pub use crate::systems::quorate::client::{Guarantees, RegistryClient, read_conflicts, read_view};
+        pub use crate::systems::quorate::client::{
+            Guarantees, RegistryClient, read_conflicts, read_view,
+        };
         pub use crate::systems::quorate::default_promises;
         pub use crate::systems::quorate::watch::open as open_watch;
         pub use crate::systems::syscalls::{Syscall, SyscallDecision, intercept};

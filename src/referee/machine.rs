@@ -17,7 +17,10 @@ pub fn machine_facts(dir: &Path) -> io::Result<Vec<Fact>> {
     Ok(vec![
         Fact::new("machine", machine),
         Fact::new("file system", file_system(dir)),
-        Fact::new("append + fdatasync", format!("{:.2} ms (median of {SYNCS})", sync.as_secs_f64() * 1e3)),
+        Fact::new(
+            "append + fdatasync",
+            format!("{:.2} ms (median of {SYNCS})", sync.as_secs_f64() * 1e3),
+        ),
     ])
 }
 

@@ -53,19 +53,31 @@ pub enum ReadError {
     #[error("{}: line {line}: {why}", path.display())]
     Malformed { path: PathBuf, line: usize, why: String },
     #[error(
-        "{} holds no run: neither it nor a directory in it has a {HISTORY_FILE}. Name the directory that `quorate \
-         compare` wrote, or files",
+        "{} holds no run: neither it nor a directory in it has a {HISTORY_FILE}. Name the \
+         directory that `quorate compare` wrote, or files",
         dir.display()
     )]
     NoRun { dir: PathBuf },
-    #[error("this directory is not from `quorate compare`. Check its history: quorate check {}", file.display())]
+    #[error(
+        "this directory is not from `quorate compare`. Check its history: quorate check {}",
+        file.display()
+    )]
     OfJepsen { file: PathBuf },
-    #[error("{} and {} are of different comparisons: check their directories one by one", one.display(), other.display())]
+    #[error(
+        "{} and {} are of different comparisons: check their directories one by one",
+        one.display(),
+        other.display()
+    )]
     Mixed { one: PathBuf, other: PathBuf },
 }
 
 /// Writes the history of one run of `set` to `path`. `systems` names all that were asked for.
-pub fn write_history(path: &Path, run: &FinishedRun, set: &RunSet, systems: &[String]) -> io::Result<()> {
+pub fn write_history(
+    path: &Path,
+    run: &FinishedRun,
+    set: &RunSet,
+    systems: &[String],
+) -> io::Result<()> {
     let first = FirstLine {
         header: run.header.clone(),
         promises: run.promises,
@@ -107,7 +119,9 @@ pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
     for path in others {
         let (run, of_run) = read_history(path)?;
         let is_twice = runs.iter().any(|other| other.header.system == run.header.system);
-        if is_twice || (&of_run.command, &of_run.started_at) != (&shared.command, &shared.started_at) {
+        if is_twice
+            || (&of_run.command, &of_run.started_at) != (&shared.command, &shared.started_at)
+        {
             return Err(ReadError::Mixed { one: first.clone(), other: path.clone() });
         }
         runs.push(run);
@@ -128,16 +142,20 @@ pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
 fn no_run(dir: &Path) -> ReadError {
     let names = ["history.edn", "history.txt", "jepsen.log"];
     // In Jepsen's store, `latest` links to the last run.
-    let mut files = [dir.to_owned(), dir.join("latest")].into_iter().flat_map(|dir| names.map(|name| dir.join(name)));
-    files
-        .find(|file| file.is_file())
-        .map_or_else(|| ReadError::NoRun { dir: dir.to_owned() }, |file| ReadError::OfJepsen { file })
+    let mut files = [dir.to_owned(), dir.join("latest")]
+        .into_iter()
+        .flat_map(|dir| names.map(|name| dir.join(name)));
+    files.find(|file| file.is_file()).map_or_else(
+        || ReadError::NoRun { dir: dir.to_owned() },
+        |file| ReadError::OfJepsen { file },
+    )
 }
 
 fn histories_in(dir: &Path) -> Result<Vec<PathBuf>, ReadError> {
     let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entries = entries.map_err(|error| ReadError::Io { path: dir.to_owned(), error })?;
-    let mut paths: Vec<PathBuf> = entries.iter().map(|entry| entry.path().join(HISTORY_FILE)).collect();
+    let mut paths: Vec<PathBuf> =
+        entries.iter().map(|entry| entry.path().join(HISTORY_FILE)).collect();
     paths.retain(|path| path.exists());
     paths.sort();
     Ok(paths)
@@ -145,29 +163,48 @@ fn histories_in(dir: &Path) -> Result<Vec<PathBuf>, ReadError> {
 
 fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
     let bytes = fs::read(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })?;
-    let malformed = |line: usize, why: String| ReadError::Malformed { path: path.to_owned(), line, why };
-    let mut lines = (1..).zip(bytes.split(|byte| *byte == b'\n')).filter(|(_, line)| !line.trim_ascii().is_empty());
+    let malformed =
+        |line: usize, why: String| ReadError::Malformed { path: path.to_owned(), line, why };
+    let mut lines = (1..)
+        .zip(bytes.split(|byte| *byte == b'\n'))
+        .filter(|(_, line)| !line.trim_ascii().is_empty());
     let (number, line) = lines.next().unwrap_or((1, b""));
     let first = first_line(line).map_err(|why| malformed(number, why))?;
     let mut events = Vec::new();
     let mut numbers = Vec::new();
     for (number, line) in lines {
-        let event = serde_json::from_slice(line).map_err(|error| format!("this is no event: {}", message(&error)));
-        let event = event.and_then(|event| check_times(event, events.last())).map_err(|why| malformed(number, why))?;
+        let event = serde_json::from_slice(line)
+            .map_err(|error| format!("this is no event: {}", message(&error)));
+        let event = event
+            .and_then(|event| check_times(event, events.last()))
+            .map_err(|why| malformed(number, why))?;
         events.push(event);
         numbers.push(number);
     }
     renumber(&mut events);
-    own::calls(&events).map_err(|misplaced| malformed(numbers[misplaced.index], misplaced.message))?;
-    let FirstLine { header, promises, abilities, decides, required, bounds_ms: bounds, facts, comparison } = first;
-    Ok((FinishedRun { header, promises, abilities, decides, events, required, bounds, facts }, comparison))
+    own::calls(&events)
+        .map_err(|misplaced| malformed(numbers[misplaced.index], misplaced.message))?;
+    let FirstLine {
+        header,
+        promises,
+        abilities,
+        decides,
+        required,
+        bounds_ms: bounds,
+        facts,
+        comparison,
+    } = first;
+    Ok((
+        FinishedRun { header, promises, abilities, decides, events, required, bounds, facts },
+        comparison,
+    ))
 }
 
 fn first_line(line: &[u8]) -> Result<FirstLine, String> {
     let first: FirstLine = serde_json::from_slice(line).map_err(|error| {
         format!(
-            "this is not the first line of a run, which says what the system promised ({}). To check only whether the \
-             history is linearizable, name the file",
+            "this is not the first line of a run, which says what the system promised ({}). To \
+             check only whether the history is linearizable, name the file",
             message(&error)
         )
     })?;
@@ -188,9 +225,15 @@ fn check_times(event: HistoryEvent, before: Option<&HistoryEvent>) -> Result<His
         _ if before.is_some_and(|before| event.time < before.time) => {
             Err("its time is before that of the line above: sort the events by time".to_owned())
         }
-        _ if event.time / 1_000_000 > DAY_MS => Err("its time, in nanoseconds, is more than a day".to_owned()),
-        Operation::CreateLease { ttl_ms, .. } if ttl_ms > DAY_MS => Err("its ttl_ms is more than a day".to_owned()),
-        Operation::Stall { since } if since > event.time => Err("the stall ends before it begins".to_owned()),
+        _ if event.time / 1_000_000 > DAY_MS => {
+            Err("its time, in nanoseconds, is more than a day".to_owned())
+        }
+        Operation::CreateLease { ttl_ms, .. } if ttl_ms > DAY_MS => {
+            Err("its ttl_ms is more than a day".to_owned())
+        }
+        Operation::Stall { since } if since > event.time => {
+            Err("the stall ends before it begins".to_owned())
+        }
         _ => Ok(event),
     }
 }

@@ -80,7 +80,11 @@ impl Budget {
     /// Returns a budget of so many bytes, but at least [`BUDGET_MIN`].
     pub fn new(bytes: usize) -> Self {
         let own = bytes.max(BUDGET_MIN);
-        Self { own, smallest: Arc::new(AtomicUsize::new(own)), table_max: Arc::new(AtomicUsize::new(usize::MAX)) }
+        Self {
+            own,
+            smallest: Arc::new(AtomicUsize::new(own)),
+            table_max: Arc::new(AtomicUsize::new(usize::MAX)),
+        }
     }
 
     pub fn bytes(&self) -> usize {
@@ -122,7 +126,11 @@ impl Budget {
     pub fn connections(&self) -> ConnectionLimits {
         let histories = 3 * self.history() + self.log_cache();
         let bytes = CONNECTIONS_RESERVED + 2 * part(self.own) - histories - self.bodies();
-        ConnectionLimits { admitted: connections_in(bytes).min(CONNECTIONS_MAX), spare: SPARE_CONNECTIONS, bytes }
+        ConnectionLimits {
+            admitted: connections_in(bytes).min(CONNECTIONS_MAX),
+            spare: SPARE_CONNECTIONS,
+            bytes,
+        }
     }
 }
 

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, RegistryUsage, Role, quorum_of,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, RegistryUsage,
+    Role, quorum_of,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -51,7 +52,11 @@ pub trait Cluster: Send + Sync + 'static {
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason>;
 
     /// Returns the conflict records after this one, oldest first. Fails until the node serves `ap`.
-    fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason>;
+    fn conflicts(
+        &self,
+        after: Option<&RecordId>,
+        limit: usize,
+    ) -> Result<Vec<ConflictRecord>, FailureReason>;
 
     /// Acknowledges a conflict record for its loser. Returns false if there is no such record.
     fn acknowledge_conflict(&self, id: &RecordId) -> Result<bool, FailureReason>;
@@ -159,7 +164,8 @@ pub fn one_more_raises_quorum(voters: usize) -> bool {
 /// Returns the message for a learner that gets no vote while a voter is down (protocol T12).
 pub fn promotion_waits(learner: NodeId, down: NodeId, down_name: &str) -> String {
     format!(
-        "node {learner} stays a learner, because its vote would raise the quorum while node {down} ({down_name}) is \
-         down: bring that node back or, if it is gone permanently, run `quorate cluster remove {down}`"
+        "node {learner} stays a learner, because its vote would raise the quorum while node {down} \
+         ({down_name}) is down: bring that node back or, if it is gone permanently, run `quorate \
+         cluster remove {down}`"
     )
 }

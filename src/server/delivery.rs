@@ -13,8 +13,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_api::{
-    Answer, Consistency, FailureReason, Group, InboxMessage, Mode, Name, NodeId, PAGE_LIMIT_MAX, Page, Query,
-    Recipient, Reply, Token,
+    Answer, Consistency, FailureReason, Group, InboxMessage, Mode, Name, NodeId, PAGE_LIMIT_MAX,
+    Page, Query, Recipient, Reply, Token,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
@@ -79,7 +79,8 @@ impl MessageRouter {
         });
         let me = links.identity().node;
         // A message that a cut link has held back must not arrive when it is long stale.
-        let peers = RpcClients::new(links, Purpose::Messages, QUEUE_LEN_MAX, LateAnswer::ClosesConnection);
+        let peers =
+            RpcClients::new(links, Purpose::Messages, QUEUE_LEN_MAX, LateAnswer::ClosesConnection);
         let tasks = vec![receiving.abort_handle(), cleanup.abort_handle()];
         Self { local, me, members: Box::new(members), peers, tasks }
     }
@@ -97,7 +98,9 @@ impl MessageRouter {
         }
         let message = Bytes::from(postcard::to_allocvec(message).expect("a message is plain data"));
         let answers = join_all(peers.iter().map(|peer| peer.ask(message.clone(), deadline))).await;
-        let taken = answers.into_iter().filter_map(|answer| postcard::from_bytes::<u64>(&answer.ok()?).ok());
+        let taken = answers
+            .into_iter()
+            .filter_map(|answer| postcard::from_bytes::<u64>(&answer.ok()?).ok());
         taken_here + taken.sum::<u64>()
     }
 
@@ -109,7 +112,8 @@ impl MessageRouter {
         deadline: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
         let query = Query::Whereis { name: name.clone(), token: None };
-        let reply = self.local.query(mode, query, deadline).await.map_err(CommandFailure::NotApplied)?;
+        let reply =
+            self.local.query(mode, query, deadline).await.map_err(CommandFailure::NotApplied)?;
         let taken = match reply.value {
             Answer::Entry(entry) => {
                 let receivers = vec![(entry.holder_text().to_owned(), entry.token)];
@@ -137,18 +141,27 @@ impl MessageRouter {
             let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
             let query = Query::Members { group: group.clone(), page, node: None };
             let reply = self.local.query(mode, query, deadline).await.map_err(failure)?;
-            let Answer::Entries { entries, next } = reply.value else { return Err(failure(unexpected(&reply.value))) };
-            let receivers = entries.iter().map(|entry| (entry.holder_text().to_owned(), entry.token));
+            let Answer::Entries { entries, next } = reply.value else {
+                return Err(failure(unexpected(&reply.value)));
+            };
+            let receivers =
+                entries.iter().map(|entry| (entry.holder_text().to_owned(), entry.token));
             let receivers = receivers.collect::<Vec<(String, Token)>>();
             if !receivers.is_empty() {
                 let to = Recipient::Group(group.clone());
-                taken += self.deliver(&RoutedMessage { mode, to, text: text.clone(), receivers }, deadline).await;
+                taken += self
+                    .deliver(&RoutedMessage { mode, to, text: text.clone(), receivers }, deadline)
+                    .await;
                 failure = CommandFailure::Unknown;
             }
             match next {
                 Some(next) => after = Some(next),
                 None => {
-                    return Ok(Reply { value: Some(taken), revision: reply.revision, provenance: reply.provenance });
+                    return Ok(Reply {
+                        value: Some(taken),
+                        revision: reply.revision,
+                        provenance: reply.provenance,
+                    });
                 }
             }
         }
@@ -196,7 +209,12 @@ impl LocalDelivery {
         }
     }
 
-    async fn query(&self, mode: Mode, query: Query, deadline: Instant) -> Result<Reply<Answer>, FailureReason> {
+    async fn query(
+        &self,
+        mode: Mode,
+        query: Query,
+        deadline: Instant,
+    ) -> Result<Reply<Answer>, FailureReason> {
         let options = QueryOptions::new(deadline, Consistency::default_of(mode));
         self.registry(mode).query(query, &options).await.map_err(|QueryFailure(why)| why)
     }
@@ -208,10 +226,12 @@ impl LocalDelivery {
             if !self.inboxes.is_read(message.mode, owner) {
                 continue;
             }
-            let copy = InboxMessage { to: message.to.clone(), token: *token, text: message.text.clone() };
+            let copy =
+                InboxMessage { to: message.to.clone(), token: *token, text: message.text.clone() };
             // The sending node may not know that the owner has given up the name (protocol A12).
-            let has_ended =
-                copy.holder(owner).is_none_or(|holder| self.registry(message.mode).has_ended(&holder, *token));
+            let has_ended = copy
+                .holder(owner)
+                .is_none_or(|holder| self.registry(message.mode).has_ended(&holder, *token));
             if !has_ended {
                 taken += self.inboxes.deliver(message.mode, owner, &Arc::new(copy));
             }
@@ -256,7 +276,9 @@ impl Inboxes {
     /// Puts a message into every inbox of this owner. Returns how many took it.
     fn deliver(&self, mode: Mode, owner: &str, message: &Arc<InboxMessage>) -> u64 {
         let inboxes = self.by_mode.read().expect("no panic while held");
-        let Some(queues) = inboxes.get(&mode).and_then(|owners| owners.get(owner)) else { return 0 };
+        let Some(queues) = inboxes.get(&mode).and_then(|owners| owners.get(owner)) else {
+            return 0;
+        };
         queues.iter().filter_map(Weak::upgrade).map(|queue| u64::from(queue.put(message))).sum()
     }
 
@@ -278,7 +300,11 @@ mod tests {
     #[tokio::test]
     async fn every_open_inbox_of_the_owner_gets_the_message_and_no_other() {
         let inboxes = Inboxes::default();
-        let message = InboxMessage { to: Recipient::Name("n".parse().unwrap()), token: Token::Cp(1), text: "1".into() };
+        let message = InboxMessage {
+            to: Recipient::Name("n".parse().unwrap()),
+            token: Token::Cp(1),
+            text: "1".into(),
+        };
         let message = Arc::new(message);
         assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 0);
         let mut one = inboxes.open(Mode::Cp, "a");

@@ -64,7 +64,9 @@ pub use crate::node::flags::{host_pattern, node_name, number, peer_address};
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::{cgroup_limit, purge_in_background};
 pub use crate::node::node::RunningNode;
-pub use crate::node::restore::{RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup, restore, verify_backup};
+pub use crate::node::restore::{
+    RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup, restore, verify_backup,
+};
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
 pub use crate::service::{AUDIT, Rights, create_credential};
@@ -83,7 +85,8 @@ pub mod internals {
     pub use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
     pub use crate::feed::Feed;
     pub use crate::registry::{
-        CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+        CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,
+        WatchFailure, WatchStream,
     };
 
     #[cfg(feature = "flaws")]
@@ -108,9 +111,12 @@ pub mod internals {
     pub mod world {
         pub use crate::node::config::Thresholds;
         pub use crate::world::clock::Clock;
-        pub use crate::world::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace};
+        pub use crate::world::disk::{
+            Database, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace,
+        };
         pub use crate::world::network::{
-            BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, Transport, WriteHalf,
+            BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener,
+            Transport, WriteHalf,
         };
         pub use crate::world::system_disk::SystemDisk;
         pub use crate::world::threads::{BlockingWork, Threads};

@@ -50,7 +50,8 @@ impl LogQueue {
     pub const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
     const fn new(write: fn(&[u8]) -> io::Result<()>) -> Self {
-        let state = State { lines: VecDeque::new(), bytes: 0, dropped: 0, reported: 0, has_thread: false };
+        let state =
+            State { lines: VecDeque::new(), bytes: 0, dropped: 0, reported: 0, has_thread: false };
         Self { write, state: Mutex::new(state), changed: Condvar::new() }
     }
 
@@ -66,7 +67,9 @@ impl LogQueue {
 
     /// Waits until all lines are written, but no longer than the timeout.
     pub fn flush(&self, timeout: Duration) {
-        drop(self.changed.wait_timeout_while(self.state(), timeout, |state| state.has_thread && state.bytes > 0));
+        drop(self.changed.wait_timeout_while(self.state(), timeout, |state| {
+            state.has_thread && state.bytes > 0
+        }));
     }
 
     /// Returns the number of lines that were dropped since the process began.
@@ -87,15 +90,18 @@ impl LogQueue {
         state.bytes += line.len();
         state.lines.push_back(line);
         // If the system has no thread to give, the next line asks again.
-        state.has_thread =
-            state.has_thread || thread::Builder::new().name("log".to_owned()).spawn(|| self.write_lines()).is_ok();
+        state.has_thread = state.has_thread
+            || thread::Builder::new().name("log".to_owned()).spawn(|| self.write_lines()).is_ok();
         self.changed.notify_all();
     }
 
     fn write_lines(&self) {
         loop {
             let waited = self.changed.wait_while(self.state(), |state| state.lines.is_empty());
-            let Some(line) = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front() else { continue };
+            let Some(line) = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front()
+            else {
+                continue;
+            };
             match (self.write)(&line) {
                 Ok(()) => self.report_dropped(),
                 Err(_) => self.state().dropped += 1,
@@ -112,7 +118,9 @@ impl LogQueue {
         if count > 0 && state.bytes < QUEUED_BYTES_MAX / 2 {
             state.reported = state.dropped;
             drop(state);
-            tracing::warn!("{count} log lines were dropped: check the program or disk that takes the log");
+            tracing::warn!(
+                "{count} log lines were dropped: check the program or disk that takes the log"
+            );
         }
     }
 }

@@ -112,7 +112,8 @@ impl InboxQueue {
         if waiting.filter.as_ref().is_some_and(|filter| !filter(&message.to)) {
             return false;
         }
-        let fits = waiting.deliveries.len() < INBOX_LEN_MAX && waiting.bytes + message.text.len() <= INBOX_BYTES_MAX;
+        let fits = waiting.deliveries.len() < INBOX_LEN_MAX
+            && waiting.bytes + message.text.len() <= INBOX_BYTES_MAX;
         match waiting.deliveries.back_mut() {
             _ if fits => {
                 waiting.bytes += message.text.len();
@@ -147,7 +148,11 @@ mod tests {
     use super::*;
 
     fn message(text: &str) -> Arc<InboxMessage> {
-        Arc::new(InboxMessage { to: Recipient::Name("n".parse().unwrap()), token: Token::Cp(1), text: text.into() })
+        Arc::new(InboxMessage {
+            to: Recipient::Name("n".parse().unwrap()),
+            token: Token::Cp(1),
+            text: text.into(),
+        })
     }
 
     #[tokio::test]

@@ -38,7 +38,8 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 pub fn end_process_on_panic() {
     // The usual hook would wait for the reader of standard error.
     panic::set_hook(Box::new(|info| {
-        let mut report = format!("thread '{}' {info}", thread::current().name().unwrap_or("<unnamed>"));
+        let mut report =
+            format!("thread '{}' {info}", thread::current().name().unwrap_or("<unnamed>"));
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
             report += &format!("\n{backtrace}");
@@ -47,7 +48,9 @@ pub fn end_process_on_panic() {
             return STDERR.line(&report);
         }
         STDERR.last_line(&report);
-        end_process("this is a bug, please report the lines above; this node stops, start it again");
+        end_process(
+            "this is a bug, please report the lines above; this node stops, start it again",
+        );
     }));
 }
 
@@ -80,7 +83,8 @@ mod tests {
             tokio::spawn(async { panic!("the consensus task is gone") });
             std::future::pending::<()>().await;
         }
-        let name = "panics::tests::a_panic_in_a_task_that_nobody_waits_for_ends_the_process_with_one_line";
+        let name =
+            "panics::tests::a_panic_in_a_task_that_nobody_waits_for_ends_the_process_with_one_line";
         let output = in_own_process(name);
         assert_eq!(output.status.code(), Some(EXIT_FAILED));
         let said = String::from_utf8_lossy(&output.stderr);
@@ -95,7 +99,11 @@ mod tests {
         }
         let name = "panics::tests::a_panic_ends_the_process_although_nobody_reads_its_output";
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", name, "--nocapture"]).env(CHILD, "1").stdout(Stdio::null()).stderr(Stdio::piped());
+        command
+            .args(["--exact", name, "--nocapture"])
+            .env(CHILD, "1")
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let _unread = child.stderr.take();
         let (sender, ended) = std::sync::mpsc::channel();
@@ -109,7 +117,10 @@ mod tests {
             end_process_on_panic();
             let call = tokio::spawn(contained(async { panic!("a call that nobody thought of") }));
             assert!(call.await.is_err());
-            assert_eq!(catch(|| panic!("entry {} is a bug", 7)), Err::<(), _>("entry 7 is a bug".to_owned()));
+            assert_eq!(
+                catch(|| panic!("entry {} is a bug", 7)),
+                Err::<(), _>("entry 7 is a bug".to_owned())
+            );
             return;
         }
         let output = in_own_process("panics::tests::a_panic_in_one_call_ends_that_call_alone");

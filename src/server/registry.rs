@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, Meta, Mode, Name, Outcome,
-    Position, Query, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, Meta, Mode,
+    Name, Outcome, Position, Query, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -20,7 +20,11 @@ pub trait Registry: Send + Sync + 'static {
     fn mode(&self) -> Mode;
 
     /// Applies one command. A refusal is an outcome, not an error.
-    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure>;
+    async fn execute(
+        &self,
+        action: Action,
+        call: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure>;
 
     /// Returns whether this registry may have issued a revision. If not, nobody should wait for it.
     fn may_have_issued(&self, _: &Revision) -> bool {
@@ -34,12 +38,17 @@ pub trait Registry: Send + Sync + 'static {
     }
 
     /// Answers one query.
-    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure>;
+    async fn query(&self, query: Query, call: &QueryOptions)
+    -> Result<Reply<Answer>, QueryFailure>;
 
     /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order.
     /// None of them may be about a lease. `cp`: one log entry, so that all commands are applied or
     /// none.
-    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure>;
+    async fn batch(
+        &self,
+        actions: Vec<Action>,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure>;
 
     /// Keeps up to [`KEEP_ALIVE_LEN_MAX`](quorate_api::KEEP_ALIVE_LEN_MAX) leases alive.
     /// Each lease has its own result.
@@ -50,11 +59,19 @@ pub trait Registry: Send + Sync + 'static {
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure>;
 
     /// Begins a watch. The deadline is for the beginning only.
-    async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure>;
+    async fn watch(
+        &self,
+        watch: WatchRequest,
+        deadline: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure>;
 
     /// Looks for changes of the wanted names in this node's history, without asking other nodes.
     /// Returns none while queries show changes that the history does not have yet.
-    fn check_history(&self, _since: Option<&Position>, _wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+    fn check_history(
+        &self,
+        _since: Option<&Position>,
+        _wants: &dyn Fn(&Name) -> bool,
+    ) -> Option<HistoryCheck> {
         None
     }
 

@@ -28,7 +28,11 @@ mod tests {
     #[test]
     fn imports_and_the_keyword_export_are_dropped() {
         let first = "export const a = \"export b\";";
-        let second = "import { a } from \"./a.js\";\nimport {\n  b,\n} from \"./b.js\";\nimportant(a);\n";
-        assert_eq!(bundle(&[first, second]), "\"use strict\";\nconst a = \"export b\";\nimportant(a);\n");
+        let second =
+            "import { a } from \"./a.js\";\nimport {\n  b,\n} from \"./b.js\";\nimportant(a);\n";
+        assert_eq!(
+            bundle(&[first, second]),
+            "\"use strict\";\nconst a = \"export b\";\nimportant(a);\n"
+        );
     }
 }

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query, Refusal, Reply, Token,
+    Action, Answer, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query,
+    Refusal, Reply, Token,
 };
 use quorate_server::World;
 use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
@@ -62,15 +63,30 @@ impl Cluster {
     }
 
     pub async fn start_in(mut world: World, nodes: u64, flaws: GossipFlaws) -> Self {
-        let clock = Arc::new(JumpingClock { machine: world.clock, ahead_ms: 0.into(), suspended_ms: 0.into() });
+        let clock = Arc::new(JumpingClock {
+            machine: world.clock,
+            ahead_ms: 0.into(),
+            suspended_ms: 0.into(),
+        });
         world.clock = clock.clone();
         let directory = temporary();
         let mut bound = Vec::new();
         for node in 1..=nodes {
             bound.push(bind(&world, node, node * 1000, "127.0.0.1:0").await);
         }
-        let addrs = bound.iter().map(|links| (links.identity().node, links.local_addr().to_string())).collect();
-        let mut cluster = Self { nodes: BTreeMap::new(), addrs, directory, flaws, runs: nodes * 1000, world, clock };
+        let addrs = bound
+            .iter()
+            .map(|links| (links.identity().node, links.local_addr().to_string()))
+            .collect();
+        let mut cluster = Self {
+            nodes: BTreeMap::new(),
+            addrs,
+            directory,
+            flaws,
+            runs: nodes * 1000,
+            world,
+            clock,
+        };
         for links in bound {
             cluster.start_node(links).await;
         }
@@ -81,7 +97,9 @@ impl Cluster {
                         return false;
                     }
                     let reply = cluster.query(node, names(), Consistency::Local).await.unwrap();
-                    if reply.provenance.peers != Some((cluster.addrs.len() - 1, cluster.addrs.len() - 1)) {
+                    if reply.provenance.peers
+                        != Some((cluster.addrs.len() - 1, cluster.addrs.len() - 1))
+                    {
                         return false;
                     }
                 }
@@ -128,7 +146,10 @@ impl Cluster {
     /// Cuts every link between these nodes and all others, and restores the rest.
     pub fn cut(&self, side: &[NodeId]) {
         for (id, node) in &self.nodes {
-            cut_off(&node.links, self.addrs.keys().filter(|peer| side.contains(peer) != side.contains(id)));
+            cut_off(
+                &node.links,
+                self.addrs.keys().filter(|peer| side.contains(peer) != side.contains(id)),
+            );
         }
     }
 
@@ -142,7 +163,11 @@ impl Cluster {
         self.cut(&[]);
     }
 
-    pub async fn wait<'a, F: Future<Output = bool>>(&'a self, what: &str, holds: impl Fn(&'a Self) -> F) -> Duration {
+    pub async fn wait<'a, F: Future<Output = bool>>(
+        &'a self,
+        what: &str,
+        holds: impl Fn(&'a Self) -> F,
+    ) -> Duration {
         let began = Instant::now();
         while !holds(self).await {
             assert!(began.elapsed() < Duration::from_secs(15), "waited in vain: {what}");
@@ -171,7 +196,8 @@ impl Cluster {
     }
 
     pub async fn owner(&self, node: NodeId, name: &str) -> Option<String> {
-        match self.query(&self.nodes[&node], whereis(name), Consistency::Local).await.unwrap().value {
+        match self.query(&self.nodes[&node], whereis(name), Consistency::Local).await.unwrap().value
+        {
             Answer::Entry(entry) => Some(entry.holder_text().to_owned()),
             Answer::Refused(Refusal::NotFound) => None,
             other => panic!("{other:?}"),

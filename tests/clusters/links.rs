@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use quorate_server::World;
 use quorate_server::internals::net::{
-    Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedAnswer, SeedQuestion, ask,
-    to_payload,
+    Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedAnswer,
+    SeedQuestion, ask, to_payload,
 };
 use tokio::time::Instant;
 
@@ -15,8 +15,13 @@ pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
     let identity = NodeIdentity { cluster: "test".into(), node, run, policy: "oldest".into() };
     let began = Instant::now();
     loop {
-        let bound =
-            Links::bind(world.network.clone(), identity.clone(), at.parse().unwrap(), FaultTable::new(node)).await;
+        let bound = Links::bind(
+            world.network.clone(),
+            identity.clone(),
+            at.parse().unwrap(),
+            FaultTable::new(node),
+        )
+        .await;
         match bound {
             Ok(links) => return links,
             // The port of a node that was just killed.
@@ -29,7 +34,9 @@ pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
 /// Drops all traffic between a node and these peers, and removes the node's other faults.
 pub fn cut_off<'a>(links: &Links, peers: impl IntoIterator<Item = &'a NodeId>) {
     let drop = InjectedFault { drop: true, ..InjectedFault::default() };
-    let both = |peer: &NodeId| [Direction::Incoming, Direction::Outgoing].map(|direction| ((*peer, direction), drop));
+    let both = |peer: &NodeId| {
+        [Direction::Incoming, Direction::Outgoing].map(|direction| ((*peer, direction), drop))
+    };
     links.faults().set(peers.into_iter().flat_map(both));
 }
 
@@ -48,7 +55,8 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
             let _ = link.writer.send(&empty).await;
         }
     };
-    let question = SeedQuestion { disk, stays_learner: true, join_at: Some(peer), ..SeedQuestion::default() };
+    let question =
+        SeedQuestion { disk, stays_learner: true, join_at: Some(peer), ..SeedQuestion::default() };
     let asking = async {
         for seed in seeds.iter().cycle() {
             match ask(links, seed, &question).await.map(|reply| reply.answer) {

@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_api::{Action, Answer, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, Refusal};
+use quorate_api::{
+    Action, Answer, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, Refusal,
+};
 use quorate_server::World;
 use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::net::{Direction, InjectedFault, Links};
-use quorate_server::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
+use quorate_server::internals::raft::{
+    ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start,
+};
 use quorate_server::internals::{
-    ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome, QueryFailure, QueryOptions,
-    Registry,
+    ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome,
+    QueryFailure, QueryOptions, Registry,
 };
 use tempfile::TempDir;
 use test_support::temporary;
@@ -117,7 +121,10 @@ impl Cluster {
     /// Cuts every link between these nodes and all others, and restores the rest.
     pub fn cut(&self, side: &[NodeId]) {
         for (id, links) in &self.links {
-            cut_off(links, self.members.keys().filter(|peer| side.contains(peer) != side.contains(id)));
+            cut_off(
+                links,
+                self.members.keys().filter(|peer| side.contains(peer) != side.contains(id)),
+            );
         }
     }
 
@@ -126,7 +133,9 @@ impl Cluster {
         let late = InjectedFault { delay, ..InjectedFault::default() };
         for (id, links) in &self.links {
             let peers = self.members.keys().filter(|_| *id == node);
-            links.faults().set(peers.map(|peer| ((*peer, Direction::Incoming), late)).collect::<Vec<_>>());
+            links
+                .faults()
+                .set(peers.map(|peer| ((*peer, Direction::Incoming), late)).collect::<Vec<_>>());
         }
     }
 
@@ -157,7 +166,12 @@ impl Cluster {
         }
     }
 
-    pub async fn register(&self, node: NodeId, name: &str, owner: &str) -> Result<Outcome, CommandFailure> {
+    pub async fn register(
+        &self,
+        node: NodeId,
+        name: &str,
+        owner: &str,
+    ) -> Result<Outcome, CommandFailure> {
         let registry = &self.nodes[&node].registry;
         registry.execute(register(name, owner), &command_call(3_000)).await.map(|reply| reply.value)
     }
@@ -167,12 +181,21 @@ impl Cluster {
         FlawedRegistry::cp(self.nodes[&node].registry.clone(), flaws)
     }
 
-    pub async fn whereis(&self, node: NodeId, name: &str, level: Consistency) -> Result<Option<String>, FailureReason> {
+    pub async fn whereis(
+        &self,
+        node: NodeId,
+        name: &str,
+        level: Consistency,
+    ) -> Result<Option<String>, FailureReason> {
         whereis(&self.nodes[&node], name, level).await
     }
 }
 
-pub async fn whereis(node: &RaftNode, name: &str, consistency: Consistency) -> Result<Option<String>, FailureReason> {
+pub async fn whereis(
+    node: &RaftNode,
+    name: &str,
+    consistency: Consistency,
+) -> Result<Option<String>, FailureReason> {
     whereis_in(&*node.registry, name, consistency).await
 }
 
@@ -218,7 +241,9 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
     loop {
         let call = query_call(Consistency::Linearizable, 20_000);
         let reply = node.registry.query(Query::Names { page: page.clone() }, &call).await.unwrap();
-        let Answer::Entries { entries, next } = reply.value else { panic!("entries were asked for") };
+        let Answer::Entries { entries, next } = reply.value else {
+            panic!("entries were asked for")
+        };
         count += entries.len();
         match next {
             Some(next) => page.after = Some(next),
@@ -230,21 +255,35 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
 pub type ChangeResult = Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
 
 /// Makes a change as clients do: a node that does not lead names the leader, which is asked next.
-pub async fn change(cluster: &Cluster, mut through: NodeId, change: MembershipChange) -> ChangeResult {
+pub async fn change(
+    cluster: &Cluster,
+    mut through: NodeId,
+    change: MembershipChange,
+) -> ChangeResult {
     loop {
         match cluster.nodes[&through].registry.change(change.clone(), &command_call(8_000)).await {
-            Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })) => through = leader,
+            Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })) => {
+                through = leader
+            }
             outcome => return outcome,
         }
     }
 }
 
 /// Retries a change as long as the error may be temporary.
-pub async fn change_members(cluster: &Cluster, through: NodeId, wanted: MembershipChange) -> ChangeResult {
+pub async fn change_members(
+    cluster: &Cluster,
+    through: NodeId,
+    wanted: MembershipChange,
+) -> ChangeResult {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         match change(cluster, through, wanted.clone()).await {
-            Ok(Err(ChangeRefusal::Behind { .. } | ChangeRefusal::UnderWay | ChangeRefusal::CannotLead { .. }))
+            Ok(Err(
+                ChangeRefusal::Behind { .. }
+                | ChangeRefusal::UnderWay
+                | ChangeRefusal::CannotLead { .. },
+            ))
             | Err(CommandFailure::NotApplied(FailureReason::NoLeader))
             | Err(CommandFailure::Unknown(_))
                 if Instant::now() < deadline => {}
@@ -256,5 +295,7 @@ pub async fn change_members(cluster: &Cluster, through: NodeId, wanted: Membersh
 
 /// Returns the change that adds the node with this id, which must be unused.
 pub fn addition(id: NodeId, peer: &str) -> MembershipChange {
-    MembershipChange::Add { member: ClusterMember { name: format!("node-{id}"), disk: id, ..ClusterMember::new(peer) } }
+    MembershipChange::Add {
+        member: ClusterMember { name: format!("node-{id}"), disk: id, ..ClusterMember::new(peer) },
+    }
 }

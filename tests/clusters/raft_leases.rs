@@ -1,7 +1,8 @@
 //! Calls about leases at a cluster of `cp`.
 
 use quorate_api::{
-    Action, Answer, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page, Query, Refusal,
+    Action, Answer, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page,
+    Query, Refusal,
 };
 use quorate_server::internals::{CommandFailure, KeepAlive, Registry};
 
@@ -26,17 +27,28 @@ pub async fn keep_all(
     node: NodeId,
     keep: KeepAlive,
 ) -> Result<Vec<KeepAliveResult>, CommandFailure> {
-    cluster.nodes[&node].registry.keep_alive(keep, &command_call(10_000)).await.map(|reply| reply.value)
+    cluster.nodes[&node]
+        .registry
+        .keep_alive(keep, &command_call(10_000))
+        .await
+        .map(|reply| reply.value)
 }
 
-pub async fn keep(cluster: &Cluster, node: NodeId, lease: &str) -> Result<KeepAliveResult, CommandFailure> {
+pub async fn keep(
+    cluster: &Cluster,
+    node: NodeId,
+    lease: &str,
+) -> Result<KeepAliveResult, CommandFailure> {
     let keep = KeepAlive { leases: vec![id(lease)], ..KeepAlive::default() };
     keep_all(cluster, node, keep).await.map(|mut kept| kept.pop().unwrap())
 }
 
 pub async fn status(cluster: &Cluster, node: NodeId, lease: &str) -> Result<LeaseStatus, Refusal> {
     let query = Query::Lease { lease: id(lease), page: Page::default() };
-    let reply = cluster.nodes[&node].registry.query(query, &query_call(Consistency::Linearizable, 10_000)).await;
+    let reply = cluster.nodes[&node]
+        .registry
+        .query(query, &query_call(Consistency::Linearizable, 10_000))
+        .await;
     match reply.unwrap().value {
         Answer::Lease(status) => Ok(status),
         Answer::Refused(refusal) => Err(refusal),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Answer, Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, Revision, WatchEvent, WatchFrom,
-    WatchMessage, WatchRequest,
+    Answer, Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, Revision,
+    WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::raft::RaftNode;
@@ -17,7 +17,11 @@ use super::raft::query_call;
 
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn begin(node: &RaftNode, from: WatchFrom, initial: bool) -> Result<Box<dyn WatchStream>, WatchFailure> {
+pub async fn begin(
+    node: &RaftNode,
+    from: WatchFrom,
+    initial: bool,
+) -> Result<Box<dyn WatchStream>, WatchFailure> {
     let watch = WatchRequest { filter: Filter::default(), from, initial };
     node.registry.watch(watch, Instant::now() + TIMEOUT).await
 }
@@ -33,7 +37,8 @@ pub fn number(revision: &Revision) -> u64 {
 
 pub async fn revision(node: &RaftNode) -> u64 {
     let query = Query::Groups { page: Page::default() };
-    let reply = node.registry.query(query, &query_call(Consistency::Linearizable, 20_000)).await.unwrap();
+    let reply =
+        node.registry.query(query, &query_call(Consistency::Linearizable, 20_000)).await.unwrap();
     number(&reply.revision)
 }
 
@@ -42,8 +47,14 @@ pub async fn names(node: &RaftNode) -> Vec<Entry> {
     let mut page = Page { limit: 1000, ..Page::default() };
     loop {
         let query = Query::Names { page: page.clone() };
-        let reply = node.registry.query(query, &query_call(Consistency::Linearizable, 20_000)).await.unwrap();
-        let Answer::Entries { entries, next } = reply.value else { panic!("entries were asked for") };
+        let reply = node
+            .registry
+            .query(query, &query_call(Consistency::Linearizable, 20_000))
+            .await
+            .unwrap();
+        let Answer::Entries { entries, next } = reply.value else {
+            panic!("entries were asked for")
+        };
         all.extend(entries);
         match next {
             Some(next) => page.after = Some(next),
@@ -84,7 +95,10 @@ impl Reader {
     pub async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
         let from = WatchFrom::After(Revision::Cp(self.position).into());
         let watch = WatchRequest { filter: Filter::default(), from, initial: false };
-        FlawedRegistry::cp(node.registry.clone(), &self.flaws).watch(watch, Instant::now() + TIMEOUT).await.unwrap()
+        FlawedRegistry::cp(node.registry.clone(), &self.flaws)
+            .watch(watch, Instant::now() + TIMEOUT)
+            .await
+            .unwrap()
     }
 
     pub fn take(&mut self, message: WatchMessage) {
@@ -111,11 +125,16 @@ impl Reader {
         let mut expected = 1;
         for event in &self.events {
             if number(&event.revision) != expected {
-                return Err(format!("revision {} came where {expected} was due", number(&event.revision)));
+                return Err(format!(
+                    "revision {} came where {expected} was due",
+                    number(&event.revision)
+                ));
             }
             if let Some(entry) = acknowledged.get(&expected) {
-                let [Change::Registered { entry: received, .. } | Change::Updated { entry: received, .. }] =
-                    &event.changes[..]
+                let [
+                    Change::Registered { entry: received, .. }
+                    | Change::Updated { entry: received, .. },
+                ] = &event.changes[..]
                 else {
                     return Err(format!("{event:?} at a registration"));
                 };
@@ -125,6 +144,10 @@ impl Reader {
             }
             expected += 1;
         }
-        if expected != last + 1 { Err(format!("received up to {}, not {last}", expected - 1)) } else { Ok(()) }
+        if expected != last + 1 {
+            Err(format!("received up to {}, not {last}", expected - 1))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -47,11 +47,17 @@ impl Golden {
     /// Adds the bytes that this program has written. Returns the golden ones, for decoding.
     pub fn bytes(&mut self, label: &str, written: &[u8]) -> Vec<u8> {
         let prefix = format!("{label}: ");
-        assert!(!self.lines.lines().any(|line| line.starts_with(&prefix)), "two cases are called {label}");
+        assert!(
+            !self.lines.lines().any(|line| line.starts_with(&prefix)),
+            "two cases are called {label}"
+        );
         writeln!(self.lines, "{prefix}{}", to_hex(written)).unwrap();
         let golden = fs::read_to_string(&self.path).unwrap_or_default();
         // `check` fails for a case that the file lacks.
-        golden.lines().find_map(|line| line.strip_prefix(&prefix)).map_or_else(|| written.to_vec(), from_hex)
+        golden
+            .lines()
+            .find_map(|line| line.strip_prefix(&prefix))
+            .map_or_else(|| written.to_vec(), from_hex)
     }
 
     /// Encodes each value, and decodes its golden bytes. Values are compared as they are printed,
@@ -71,8 +77,15 @@ impl Golden {
     }
 
     /// Adds values that are parts of steps, messages or snapshots, encoded as they are there.
-    pub fn parts<T: Debug + Serialize + DeserializeOwned>(&mut self, cases: Vec<(&'static str, T)>) {
-        self.values(cases, |value| postcard::to_stdvec(value).unwrap(), |bytes| postcard::from_bytes(bytes).ok());
+    pub fn parts<T: Debug + Serialize + DeserializeOwned>(
+        &mut self,
+        cases: Vec<(&'static str, T)>,
+    ) {
+        self.values(
+            cases,
+            |value| postcard::to_stdvec(value).unwrap(),
+            |bytes| postcard::from_bytes(bytes).ok(),
+        );
     }
 
     /// Compares all cases with the golden file.
@@ -99,14 +112,15 @@ impl Golden {
         if !path.exists() && std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|set| set == "1") {
             fs::write(&path, written).unwrap();
         }
-        fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; UPDATE_GOLDENFILES=1 writes it", path.display()))
+        fs::read(&path)
+            .unwrap_or_else(|e| panic!("{}: {e}; UPDATE_GOLDENFILES=1 writes it", path.display()))
     }
 
     fn advice(&self) -> String {
         format!(
-            "the format of {} has changed. Released formats are frozen: put the change under a new {}, as \
-             CONTRIBUTING.md says. If only this test's cases have changed, delete the file, and write it again with \
-             UPDATE_GOLDENFILES=1",
+            "the format of {} has changed. Released formats are frozen: put the change under a new \
+             {}, as CONTRIBUTING.md says. If only this test's cases have changed, delete the file, \
+             and write it again with UPDATE_GOLDENFILES=1",
             self.path.display(),
             self.constant
         )

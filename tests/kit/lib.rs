@@ -24,7 +24,11 @@ macro_rules! variants {
         };
         vec![$({
             let value = $value;
-            assert!(matches!(value, $type::$variant { .. }), "{value:?} is no {}", stringify!($variant));
+            assert!(
+                matches!(value, $type::$variant { .. }),
+                "{value:?} is no {}",
+                stringify!($variant)
+            );
             (label(&value), value)
         }),*]
     }};

@@ -35,7 +35,9 @@ impl View {
     pub fn apply(&mut self, change: &Change) -> Result<(), String> {
         let (entry, before, after) = match change {
             Change::Registered { entry, previous } => (entry, previous.as_deref(), Some(entry)),
-            Change::Updated { entry, previous } => (entry, previous.as_deref().or(Some(entry)), Some(entry)),
+            Change::Updated { entry, previous } => {
+                (entry, previous.as_deref().or(Some(entry)), Some(entry))
+            }
             Change::Joined { entry } => (entry, None, Some(entry)),
             Change::Ended { entry, .. } | Change::Left { entry, .. } => (entry, Some(entry), None),
             Change::LeaseExpired { .. } | Change::Conflict { .. } => return Ok(()),
@@ -45,11 +47,17 @@ impl View {
             Some(after) => self.0.insert(key, after.clone()),
             None => self.0.remove(&key),
         };
-        if had.as_ref() == before && before != after { Ok(()) } else { Err(format!("it had {had:?} at {change:?}")) }
+        if had.as_ref() == before && before != after {
+            Ok(())
+        } else {
+            Err(format!("it had {had:?} at {change:?}"))
+        }
     }
 
     pub fn compare(&self, shown: &Self) -> Result<(), String> {
-        let Some(key) = self.0.keys().chain(shown.0.keys()).find(|key| self.0.get(key) != shown.0.get(key)) else {
+        let Some(key) =
+            self.0.keys().chain(shown.0.keys()).find(|key| self.0.get(key) != shown.0.get(key))
+        else {
             return Ok(());
         };
         Err(format!("it has {:?}, and its node shows {:?}", self.0.get(key), shown.0.get(key)))

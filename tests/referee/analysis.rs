@@ -6,7 +6,9 @@ use quorate_referee::internals::LOCKED;
 use quorate_referee::internals::analysis::InterruptionOutcome;
 use quorate_referee::{EventKind, Findings, analyse};
 
-use crate::history_builder::{AP, CP, Log, join, leave, members, record, register, unregister, whereis};
+use crate::history_builder::{
+    AP, CP, Log, join, leave, members, record, register, unregister, whereis,
+};
 
 pub fn verdict(found: &Findings, id: &str) -> Verdict {
     let promise = found.promises.iter().find(|promise| promise.id == id);
@@ -52,7 +54,8 @@ fn a_read_that_misses_an_acknowledged_name_is_not_linearizable() {
     let violation = &found.promise("linearizable-names").unwrap().violations[0];
     assert_eq!(
         violation.to_string(),
-        "x: the response was “whereis x: nobody”, but after the earlier requests the owner must have been a (token 1)"
+        "x: the response was “whereis x: nobody”, but after the earlier requests the owner must \
+         have been a (token 1)"
     );
 }
 
@@ -63,7 +66,11 @@ fn an_anomaly_that_ap_allows_is_shown_but_is_not_a_failure() {
     log.ok(1, 2, Whole, 10.0, 15.0, whereis("x", None));
     all_show(&mut log, 5_000.0, &[("x", "a", "1")]);
     let found = ap(log);
-    let promise = found.promises.iter().find(|promise| promise.id == "linearizable-names").expect("it is there");
+    let promise = found
+        .promises
+        .iter()
+        .find(|promise| promise.id == "linearizable-names")
+        .expect("it is there");
     assert_eq!((promise.verdict, promise.promised), (Violated, false));
     assert_ne!(found.verdict, Violated);
 }
@@ -89,7 +96,14 @@ fn an_open_leave_may_have_happened_or_not() {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", "1"));
         log.call(1, 2, Whole, 6.0, leave("g", "a", "1"), Some((8.0, EventKind::Info)));
-        log.ok(2, 3, Whole, 10.0, 12.0, members("g", seen, Some(if seen.is_empty() { 2 } else { 1 })));
+        log.ok(
+            2,
+            3,
+            Whole,
+            10.0,
+            12.0,
+            members("g", seen, Some(if seen.is_empty() { 2 } else { 1 })),
+        );
         assert_eq!(verdict(&cp(log), "linearizable-groups"), Holds, "{seen:?}");
     }
 }
@@ -104,8 +118,14 @@ fn two_owners_are_duplicates_while_both_hold_the_name() {
     log.ok(0, 1, Whole, 1_300.0, 1_400.0, unregister("x", "1"));
     let found = cp(log);
     assert_eq!(verdict(&found, "one-owner"), Violated);
-    assert_eq!(found.duplicates.seconds, 1.0, "from the second grant until the first owner begins to give up");
-    assert_eq!((found.duplicates.list[0].from_ms, found.duplicates.list[0].to_ms), (300.0, 1_300.0));
+    assert_eq!(
+        found.duplicates.seconds, 1.0,
+        "from the second grant until the first owner begins to give up"
+    );
+    assert_eq!(
+        (found.duplicates.list[0].from_ms, found.duplicates.list[0].to_ms),
+        (300.0, 1_300.0)
+    );
     assert!(found.duplicates.list[0].seen_by_clients && !found.duplicates.list[0].seen_by_nodes);
 }
 
@@ -197,7 +217,11 @@ fn a_registration_that_only_some_nodes_carried_out_is_split() {
     let shown_by = |nodes: &'static [u64]| {
         move |log: &mut Log| {
             for node in 1..=5 {
-                log.view(node, 6_000.0, if nodes.contains(&node) { &[("x", "a", "a")] } else { &[] });
+                log.view(
+                    node,
+                    6_000.0,
+                    if nodes.contains(&node) { &[("x", "a", "a")] } else { &[] },
+                );
             }
         }
     };
@@ -223,9 +247,14 @@ fn a_name_is_locked_if_a_node_says_so_and_answers_no_read_of_it() {
 
 #[test]
 fn a_registration_without_an_answer_is_finished_or_overwritten() {
-    let finished = |log: &mut Log| (1..=5).for_each(|node| log.view(node, 6_000.0, &[("x", "a", "a")]));
+    let finished =
+        |log: &mut Log| (1..=5).for_each(|node| log.view(node, 6_000.0, &[("x", "a", "a")]));
     assert_eq!(interrupted(EventKind::Info, finished), [InterruptionOutcome::Finished]);
-    let overwritten = |log: &mut Log| log.ok(1, 3, Majority, 2_000.0, 2_005.0, register("x", "b", "b"));
-    assert_eq!(interrupted(EventKind::Info, overwritten), [InterruptionOutcome::Overwritten { by: "b".to_owned() }]);
+    let overwritten =
+        |log: &mut Log| log.ok(1, 3, Majority, 2_000.0, 2_005.0, register("x", "b", "b"));
+    assert_eq!(
+        interrupted(EventKind::Info, overwritten),
+        [InterruptionOutcome::Overwritten { by: "b".to_owned() }]
+    );
     assert_eq!(interrupted(EventKind::Ok, finished), []);
 }

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use quorate_referee::internals::write_history;
-use quorate_referee::{EventKind, HistoryEvent, Operation, Process, RegisterResult, RunSet, judge, write_report};
+use quorate_referee::{
+    EventKind, HistoryEvent, Operation, Process, RegisterResult, RunSet, judge, write_report,
+};
 use serde_json::Value;
 use test_support::temporary;
 
@@ -26,7 +28,11 @@ fn written(set: RunSet, dir: &Path) -> Value {
 fn check(dir: &Path, key: &str, system: &str) -> Output {
     let file = format!("{system}/history.ndjson");
     let args = ["check", "--explain", "--key", key, &file];
-    Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).current_dir(dir).output().expect("it runs")
+    Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(args)
+        .current_dir(dir)
+        .output()
+        .expect("it runs")
 }
 
 #[test]
@@ -70,8 +76,10 @@ fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
 fn add_an_innocent_name(set: &mut RunSet, name: &str) {
     let run = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
     let granted = |event: &&HistoryEvent| {
-        matches!(event.operation, Operation::Register { result: Some(RegisterResult::Granted { .. }), .. })
-            && event.kind == EventKind::Ok
+        matches!(
+            event.operation,
+            Operation::Register { result: Some(RegisterResult::Granted { .. }), .. }
+        ) && event.kind == EventKind::Ok
     };
     let answer = run.events.iter().find(granted).expect("something was granted").clone();
     let last = run.events.last().expect("something happened").clone();
@@ -98,7 +106,8 @@ fn a_single_key_can_be_checked() {
     let report: Value = serde_json::from_str(&report).expect("it is JSON");
     let promise = &report["systems"][1]["promises"][0];
     assert_eq!(promise["id"], "linearizable-names");
-    let convicted = promise["keys"].as_array().expect("a list").iter().find(|key| *key == "scheduler");
+    let convicted =
+        promise["keys"].as_array().expect("a list").iter().find(|key| *key == "scheduler");
     let convicted = convicted.and_then(Value::as_str).expect("both sides granted it");
     let code = |key, system| check(dir.path(), key, system).status.code();
     assert_eq!(code(convicted, "ap"), Some(1));

@@ -5,7 +5,8 @@ use std::process::Command;
 
 use quorate_referee::internals::systems::clock;
 use quorate_referee::{
-    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, compare, decides, judge, system_named,
+    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, compare, decides,
+    judge, system_named,
 };
 use serde_json::Value;
 use test_support::temporary;
@@ -29,9 +30,14 @@ impl Run {
         let out = temporary();
         let comparison = self.comparison(env!("CARGO_BIN_EXE_quorate").into(), out.path());
         let (_keep, stop) = watch::channel(false);
-        let set = compare(comparison, stop, &|system, phase| eprintln!("{system}: {phase}")).await.unwrap();
+        let set = compare(comparison, stop, &|system, phase| eprintln!("{system}: {phase}"))
+            .await
+            .unwrap();
         for system in self.systems {
-            assert!(!out.path().join(system).join("node-1").exists(), "{system} left its data behind");
+            assert!(
+                !out.path().join(system).join("node-1").exists(),
+                "{system} left its data behind"
+            );
         }
         let judged = tokio::task::spawn_blocking(|| judge(set)).await.unwrap();
         let verdict = judged.verdict();
@@ -40,11 +46,15 @@ impl Run {
 
     /// Returns the comparison, in which `program` starts our nodes.
     pub fn comparison(&self, program: PathBuf, out: &Path) -> Comparison {
-        let plan = FaultPlan::new(&self.faults.parse().unwrap(), self.seconds, self.nodes, self.seed).unwrap();
+        let plan =
+            FaultPlan::new(&self.faults.parse().unwrap(), self.seconds, self.nodes, self.seed)
+                .unwrap();
         let mut environment = TestEnvironment::new(program, out.to_owned());
         environment.clock_library = clock::library().filter(|_| self.faults.contains("skew"));
-        let entrant =
-            |name: &&str| Entrant { system: system_named(name, &environment).unwrap(), decides: decides(name) };
+        let entrant = |name: &&str| Entrant {
+            system: system_named(name, &environment).unwrap(),
+            decides: decides(name),
+        };
         Comparison {
             entrants: self.systems.iter().map(entrant).collect(),
             skipped: Vec::new(),
@@ -63,22 +73,49 @@ impl Run {
 /// namespaces. Returns the exit code, the report and the output.
 pub fn by_program(out: &Path, args: &[&str]) -> (Option<i32>, Value, String) {
     let _turn = TURN.blocking_lock();
-    let done = Command::new(env!("CARGO_BIN_EXE_quorate")).arg("compare").args(args).arg("--out").arg(out).output();
+    let done = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .arg("compare")
+        .args(args)
+        .arg("--out")
+        .arg(out)
+        .output();
     let done = done.unwrap();
-    let printed = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-    let report = std::fs::read_to_string(out.join("report.json")).unwrap_or_else(|why| panic!("{why}: {printed}"));
+    let printed = format!(
+        "{}{}",
+        String::from_utf8_lossy(&done.stdout),
+        String::from_utf8_lossy(&done.stderr)
+    );
+    let report = std::fs::read_to_string(out.join("report.json"))
+        .unwrap_or_else(|why| panic!("{why}: {printed}"));
     (done.status.code(), serde_json::from_str(&report).unwrap(), printed)
 }
 
 pub fn shown(found: &Findings) -> String {
     let line = |p: &quorate_referee::JudgedPromise| {
-        format!("{} promised={} {:?}: {} {:#?}", p.id, p.promised, p.verdict, p.detail, p.evidence())
+        format!(
+            "{} promised={} {:?}: {} {:#?}",
+            p.id,
+            p.promised,
+            p.verdict,
+            p.detail,
+            p.evidence()
+        )
     };
-    format!("{} {:?}\n{}", found.system, found.doubts, found.promises.iter().map(line).collect::<Vec<_>>().join("\n"))
+    format!(
+        "{} {:?}\n{}",
+        found.system,
+        found.doubts,
+        found.promises.iter().map(line).collect::<Vec<_>>().join("\n")
+    )
 }
 
 pub fn verdict_on(found: &Findings, id: &str) -> Verdict {
-    found.promises.iter().find(|promise| promise.id == id).unwrap_or_else(|| panic!("no {id}")).verdict
+    found
+        .promises
+        .iter()
+        .find(|promise| promise.id == id)
+        .unwrap_or_else(|| panic!("no {id}"))
+        .verdict
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,7 +125,13 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
     let cp = &findings[0];
     let ap = &findings[1];
     assert_eq!(verdict, Some(Verdict::Holds), "{}\n{}", shown(cp), shown(ap));
-    for id in ["linearizable-names", "linearizable-groups", "one-owner", "minority-refuses", "majority-goes-on"] {
+    for id in [
+        "linearizable-names",
+        "linearizable-groups",
+        "one-owner",
+        "minority-refuses",
+        "majority-goes-on",
+    ] {
         assert_eq!(verdict_on(cp, id), Verdict::Holds, "{id}: {}", shown(cp));
     }
     for id in ["all-answer", "agreement", "one-record-per-loser"] {
@@ -96,8 +139,21 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
     }
     // This is the price of availability, not a failure.
     assert_eq!(verdict_on(ap, "one-owner"), Verdict::Violated);
-    for name in ["scheduler", "mailer", "cleaner", "indexer", "scheduler-2", "mailer-2", "cleaner-2", "indexer-2"] {
-        assert!(ap.conflicts.list.iter().any(|record| record.name == name), "{name}: {:?}", ap.conflicts);
+    for name in [
+        "scheduler",
+        "mailer",
+        "cleaner",
+        "indexer",
+        "scheduler-2",
+        "mailer-2",
+        "cleaner-2",
+        "indexer-2",
+    ] {
+        assert!(
+            ap.conflicts.list.iter().any(|record| record.name == name),
+            "{name}: {:?}",
+            ap.conflicts
+        );
     }
 }
 

@@ -3,16 +3,23 @@
 use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
-use quorate_referee::{ActionName, ChangeKind, FaultEvent, KeepAliveResult, Operation, WatchedChange, WatcherEvent};
+use quorate_referee::{
+    ActionName, ChangeKind, FaultEvent, KeepAliveResult, Operation, WatchedChange, WatcherEvent,
+};
 
 use crate::analysis::{all_show, ap, verdict, violations};
-use crate::history_builder::{LEFT, Log, RIGHT, alive, claim, create_lease, keep_alive, record, register};
+use crate::history_builder::{
+    LEFT, Log, RIGHT, alive, claim, create_lease, keep_alive, record, register,
+};
 
 const RECORDS: &str = "one-record-per-loser";
 
 /// Registers a name on both sides of a cut from 1 to 5 s. Afterwards all nodes show `after` and
 /// have `records`.
-fn contested(after: &[(&str, &str, &str)], records: impl Fn(u64) -> Vec<quorate_referee::Conflict>) -> Log {
+fn contested(
+    after: &[(&str, &str, &str)],
+    records: impl Fn(u64) -> Vec<quorate_referee::Conflict>,
+) -> Log {
     let mut log = Log::default();
     log.cut(1_000.0, 5_000.0);
     log.ok(0, 1, Minority, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
@@ -44,7 +51,12 @@ fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1")]));
     assert_eq!(verdict(&found, "one-record-per-loser"), Holds, "{:?}", found.conflicts);
     assert_eq!(verdict(&found, "agreement"), Holds);
-    assert_eq!(found.convergence.heals[0].agreed_after_ms, Some(405.0), "{:?}", found.convergence.heals);
+    assert_eq!(
+        found.convergence.heals[0].agreed_after_ms,
+        Some(405.0),
+        "{:?}",
+        found.convergence.heals
+    );
     assert_eq!(found.promise(RECORDS).unwrap().cases, 1);
     assert_eq!(verdict(&found, "nothing-lost"), Holds, "a grant that lost a conflict is not lost");
     let duplicate = &found.duplicates.list[0];
@@ -58,11 +70,15 @@ fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
 fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_convicted() {
     let wrong = |log: Log| violations(&ap(log), RECORDS).join("\n");
     assert!(
-        wrong(contested(A_WINS, |_| vec![])).starts_with("x: the grant of b (token 3.3.0.1) has no conflict record")
+        wrong(contested(A_WINS, |_| vec![]))
+            .starts_with("x: the grant of b (token 3.3.0.1) has no conflict record")
     );
     let twice = "x: the record that b lost to a is not the only one of that grant: it has r1, r2";
     assert_eq!(wrong(contested(A_WINS, |_| vec![b_lost("r1"), b_lost("r2")])), twice);
-    assert_eq!(wrong(contested(A_WINS, |node| vec![b_lost(if node < 3 { "r1" } else { "r2" })])), twice);
+    assert_eq!(
+        wrong(contested(A_WINS, |node| vec![b_lost(if node < 3 { "r1" } else { "r2" })])),
+        twice
+    );
     let not_here = contested(A_WINS, |node| if node == 4 { vec![] } else { vec![b_lost("r1")] });
     assert_eq!(wrong(not_here), "x: the record that b lost to a is missing on server 4");
 }
@@ -86,7 +102,11 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
         };
         log.nemesis(500.0, Operation::Fault(fault));
         let wrong = violations(&ap(log), RECORDS);
-        assert_eq!(wrong.iter().any(|line| line.contains("before b asked for it")), is_convicted, "{wrong:?}");
+        assert_eq!(
+            wrong.iter().any(|line| line.contains("before b asked for it")),
+            is_convicted,
+            "{wrong:?}"
+        );
     }
 }
 
@@ -120,8 +140,20 @@ fn a_loser_has_a_record_even_if_the_server_of_the_winner_was_removed() {
 fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
     let detail = |killed: Vec<u64>| {
         let mut log = contested(&[], |_| vec![]);
-        log.fault("kill", 7_000.0, 8_000.0, Vec::new(), killed, quorate_referee::FaultState::Installed);
-        ap(log).promises.into_iter().find(|promise| promise.id == "one-record-per-loser").unwrap().detail
+        log.fault(
+            "kill",
+            7_000.0,
+            8_000.0,
+            Vec::new(),
+            killed,
+            quorate_referee::FaultState::Installed,
+        );
+        ap(log)
+            .promises
+            .into_iter()
+            .find(|promise| promise.id == "one-record-per-loser")
+            .unwrap()
+            .detail
     };
     assert!(detail(vec![1, 2, 3, 4, 5]).contains("all servers were restarted"));
     assert!(detail(vec![1]).contains("no name was granted"));
@@ -136,7 +168,11 @@ fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
             log.ok(0, 1, Whole, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
         }
         log.ok(1, 3, Whole, 2_001.0, 2_003.0, register("x", "b", "3.3.0.1"));
-        let end = Operation::Unregister { name: "x".to_owned(), token: None, result: Some(EndResult::Now) };
+        let end = Operation::Unregister {
+            name: "x".to_owned(),
+            token: None,
+            result: Some(EndResult::Now),
+        };
         log.ok(1, 3, Whole, 2_010.0, 2_012.0, end);
         all_show(&mut log, 12_000.0, &[("x", "b", "3.3.0.1")]);
         assert_eq!(violations(&ap(log), "nothing-resurrected").is_empty(), has_rival);
@@ -148,12 +184,20 @@ fn a_record_that_names_the_wrong_loser_or_winner_is_reported() {
     let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));
     // b asked later, so the name was not free for it.
-    let younger = "x: the record that a lost to b takes the name from an owner who had it 98 ms before b asked for it";
-    assert!(violations(&found, RECORDS).contains(&younger.to_owned()), "{:?}", violations(&found, RECORDS));
+    let younger = "x: the record that a lost to b takes the name from an owner who had it 98 ms \
+        before b asked for it";
+    assert!(
+        violations(&found, RECORDS).contains(&younger.to_owned()),
+        "{:?}",
+        violations(&found, RECORDS)
+    );
     let stranger = record("r1", "x", ("b", "3.3.0.1"), ("z", "9.9.0.9"));
     assert_eq!(violations(&ap(contested(A_WINS, |_| vec![stranger.clone()])), RECORDS).len(), 1);
     let holder_lost = ap(contested(&[("x", "b", "3.3.0.1")], |_| vec![b_lost("r1")]));
-    assert!(violations(&holder_lost, RECORDS)[0].ends_with("names a loser that holds the name at the end"));
+    assert!(
+        violations(&holder_lost, RECORDS)[0]
+            .ends_with("names a loser that holds the name at the end")
+    );
 }
 
 #[test]
@@ -176,7 +220,11 @@ fn a_write_that_is_still_spreading_is_not_a_disagreement() {
     log.cut(1_000.0, 2_000.0);
     log.ok(0, 1, Whole, 7_990.0, 8_000.0, register("x", "a", "1.1.0.1"));
     for node in 1..=5 {
-        log.view(node, 8_000.0 + node as f64, if node < 3 { &[("x", "a", "1.1.0.1")] } else { &[] });
+        log.view(
+            node,
+            8_000.0 + node as f64,
+            if node < 3 { &[("x", "a", "1.1.0.1")] } else { &[] },
+        );
     }
     all_show(&mut log, 9_500.0, &[("x", "a", "1.1.0.1")]);
     let found = ap(log);
@@ -191,7 +239,8 @@ fn watched(notified: Option<&str>) -> Log {
     let key = "x".into();
     let owner = "a".into();
     let token = "1.1.a.1".into();
-    let change = WatchedChange { key, owner, token, ..WatchedChange::of_kind(ChangeKind::Conflict) };
+    let change =
+        WatchedChange { key, owner, token, ..WatchedChange::of_kind(ChangeKind::Conflict) };
     log.watched(0, 2_100.0, WatcherEvent::Change { revision: None, changes: vec![change] });
     log
 }
@@ -211,9 +260,19 @@ fn unwatched(notified: Option<&str>) -> Log {
     }
     for at in [1_000.0, 2_500.0, 4_000.0, 6_000.0] {
         for (process, node, lease) in [(0, 1, "a"), (1, 3, "b")] {
-            let notice = keep_alive(lease, KeepAliveResult::Alive { lost: vec![lost.clone()], digest: None });
+            let notice = keep_alive(
+                lease,
+                KeepAliveResult::Alive { lost: vec![lost.clone()], digest: None },
+            );
             let is_notified = at > 2_000.0 && notified == Some(lease);
-            log.ok(process, node, Whole, at, at + 5.0, if is_notified { notice } else { alive(lease) });
+            log.ok(
+                process,
+                node,
+                Whole,
+                at,
+                at + 5.0,
+                if is_notified { notice } else { alive(lease) },
+            );
         }
     }
     for node in 1..=5 {
@@ -228,10 +287,18 @@ fn a_missing_or_misdirected_loss_notice_convicts() {
     let found = ap(watched(Some("a")));
     assert_eq!(verdict(&found, "losers-notified"), Holds, "{:?}", found.promises);
     assert_eq!(verdict(&ap(watched(None)), "losers-notified"), Violated);
-    assert_eq!(verdict(&ap(unwatched(None)), "losers-notified"), Violated, "all nodes showed that they knew");
+    assert_eq!(
+        verdict(&ap(unwatched(None)), "losers-notified"),
+        Violated,
+        "all nodes showed that they knew"
+    );
     let mut cut_again = unwatched(None);
     cut_again.cut(2_300.0, 8_000.0);
-    assert_eq!(verdict(&ap(cut_again), "losers-notified"), Unknown, "whoever answered may not have known");
+    assert_eq!(
+        verdict(&ap(cut_again), "losers-notified"),
+        Unknown,
+        "whoever answered may not have known"
+    );
     let found = ap(watched(Some("b")));
     assert_eq!(violations(&found, "losers-notified").len(), 2, "a was not notified, and b was");
 }
@@ -265,7 +332,11 @@ fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_aro
         log.ok(0, 1, Majority, 200.0, 205.0, register("x", "a", "1.1.a.1"));
         (1..=5).for_each(|node| log.records(node, 7_000.0 + node as f64, &[]));
         let found = ap(log);
-        let promise = found.promises.into_iter().find(|promise| promise.id == "one-record-per-loser").unwrap();
+        let promise = found
+            .promises
+            .into_iter()
+            .find(|promise| promise.id == "one-record-per-loser")
+            .unwrap();
         (promise.verdict, promise.tested)
     };
     // In a ring, each node reaches its neighbours.
@@ -284,7 +355,14 @@ fn a_digest_may_lack_a_name_briefly_only_if_an_older_rival_can_have_arrived() {
         log.ok(1, 3, Majority, 3_000.0, 3_002.0, create_lease("b", 60_000));
         log.ok(1, 3, Majority, 3_100.0, 3_102.0, claim("x", "b", "3.3.0.1"));
         let digest = Some(quorate_api::TokenDigest::default().to_string());
-        log.ok(1, 3, Whole, 5_200.0, 5_202.0, keep_alive("b", KeepAliveResult::Alive { lost: Vec::new(), digest }));
+        log.ok(
+            1,
+            3,
+            Whole,
+            5_200.0,
+            5_202.0,
+            keep_alive("b", KeepAliveResult::Alive { lost: Vec::new(), digest }),
+        );
         [4_900.0, 5_400.0].into_iter().for_each(|at| log.view(3, at, &[("x", "b", "3.3.0.1")]));
         assert_eq!(verdict(&ap(log), "digests-match") == Violated, !has_rival);
     }

@@ -16,7 +16,8 @@ use quorate_referee::{
     CheckOptions, HistoryModel, ResultCount, ResultKind, check_file, compare_results, read_expected,
 };
 use test_support::generated_histories::{
-    self, FLAWS, SeededRng, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
+    self, FLAWS, SeededRng, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister,
+    ToyRegisters,
 };
 use test_support::skipped;
 
@@ -46,7 +47,8 @@ fn all_are_right(dir: &Path) -> ResultCount {
         }
         match compared.found {
             Ok(verdict) if ResultKind::of(&verdict) == expected.verdict => {}
-            found => wrong.push(format!("{}: expected {}, found {found:?}", expected.file, expected.verdict)),
+            found => wrong
+                .push(format!("{}: expected {}, found {found:?}", expected.file, expected.verdict)),
         }
     }
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
@@ -59,7 +61,8 @@ fn all_are_right(dir: &Path) -> ResultCount {
 fn the_histories_of_porcupine_and_knossos_get_their_verdicts() {
     let Some(corpus) = std::env::var_os("QUORATE_CORPUS") else {
         skipped(
-            "set QUORATE_CORPUS to a directory with a checkout of porcupine and of knossos, each with verdicts.tsv",
+            "set QUORATE_CORPUS to a directory with a checkout of porcupine and of knossos, each \
+             with verdicts.tsv",
         );
         return;
     };
@@ -94,7 +97,10 @@ fn file<T: Toy, O: Clone, R: Clone, S: Spec<Op = O, Ret = R>>(
             }
             found += 1;
             let word = if expected { "good" } else { "bad" };
-            files.insert(format!("{folder}/{word}-{found}.{ending}"), (model, expected, write(&calls)));
+            files.insert(
+                format!("{folder}/{word}-{found}.{ending}"),
+                (model, expected, write(&calls)),
+            );
             if found == FILES_PER_VERDICT {
                 break;
             }
@@ -116,7 +122,10 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         history_writers::register_edn,
     );
     let as_text = |calls: Vec<Call<_, _>>| {
-        calls.into_iter().filter(|call| call.result != Some(RegisterRet::Mismatch)).collect::<Vec<_>>()
+        calls
+            .into_iter()
+            .filter(|call| call.result != Some(RegisterRet::Mismatch))
+            .collect::<Vec<_>>()
     };
     file(
         all,
@@ -145,7 +154,15 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         |_| MutexSpec,
         history_writers::mutex_edn,
     );
-    file(all, "kv.txt", HistoryModel::Kv, || ToyKv::new(100), |calls| calls, KvSpec::of, history_writers::kv_edn);
+    file(
+        all,
+        "kv.txt",
+        HistoryModel::Kv,
+        || ToyKv::new(100),
+        |calls| calls,
+        KvSpec::of,
+        history_writers::kv_edn,
+    );
     file(
         all,
         "multi-register.edn",

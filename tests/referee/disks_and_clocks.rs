@@ -17,7 +17,12 @@ type Replacement<'a> = (&'a str, &'a str, &'a str);
 /// Runs a changed copy of the example, and asserts the exit code. Returns the findings, or none if
 /// this machine cannot run the example.
 #[track_caller]
-fn run_redis(appendfsync: &str, fault: &str, replacements: &[Replacement], code: i32) -> Option<Value> {
+fn run_redis(
+    appendfsync: &str,
+    fault: &str,
+    replacements: &[Replacement],
+    code: i32,
+) -> Option<Value> {
     let missing = disk::missing()
         .or(missing_program(&[("redis-server", "redis-server python3-redis")]))
         .or(clock::library().is_none().then(|| clock::MISSING.to_owned()));
@@ -28,7 +33,9 @@ fn run_redis(appendfsync: &str, fault: &str, replacements: &[Replacement], code:
 
     let dir = temporary();
     let mut copy = Command::new("cp");
-    copy.args(["-r", "examples/redis", "examples/systems"]).arg(dir.path()).current_dir(env!("CARGO_MANIFEST_DIR"));
+    copy.args(["-r", "examples/redis", "examples/systems"])
+        .arg(dir.path())
+        .current_dir(env!("CARGO_MANIFEST_DIR"));
     assert!(copy.status().unwrap().success());
     let example = dir.path().join("redis");
     for (file, old, new) in replacements {
@@ -38,7 +45,18 @@ fn run_redis(appendfsync: &str, fault: &str, replacements: &[Replacement], code:
     }
 
     let system = format!("redis={}/fsync-{appendfsync}.toml", example.display());
-    let args = ["--systems", &system, "--faults", fault, "--nodes", "3", "--seed", "1", "--seconds-per-system", "18"];
+    let args = [
+        "--systems",
+        &system,
+        "--faults",
+        fault,
+        "--nodes",
+        "3",
+        "--seed",
+        "1",
+        "--seconds-per-system",
+        "18",
+    ];
     let (exit, mut report, printed) = by_program(&dir.path().join("run"), &args);
     let found = report["systems"][0].take();
     assert_eq!(exit, Some(code), "{printed}\n{}", found["faults"]);
@@ -82,7 +100,9 @@ fn a_server_that_rejects_a_corrupted_file_is_repaired_and_passes() {
         seq 1000 | cmp -s - "$6/checked" || { echo wrong checksum; exit 1; }
         set -- "$@" --dir "$PWD"
         exec "#;
-    let Some(found) = run_redis("always", "corrupt", &[("server.sh", "exec ", script)], 0) else { return };
+    let Some(found) = run_redis("always", "corrupt", &[("server.sh", "exec ", script)], 0) else {
+        return;
+    };
     for fault in found["faults"].as_array().unwrap() {
         assert_mentions(fault, "wrong checksum");
     }
@@ -92,7 +112,9 @@ fn a_server_that_rejects_a_corrupted_file_is_repaired_and_passes() {
 #[ignore = "long: two comparisons"]
 fn a_server_that_stays_down_after_a_disk_fault_makes_the_run_unknown() {
     let starts_once = ("server.sh", "exec ", "mkdir started || exit\nexec ");
-    for (fault, doubt) in [("power-cut", "did not start again"), ("corrupt", "could not be repaired")] {
+    for (fault, doubt) in
+        [("power-cut", "did not start again"), ("corrupt", "could not be repaired")]
+    {
         let Some(found) = run_redis("always", fault, &[starts_once], 2) else { return };
         assert_mentions(&found["doubts"], &format!("after {fault}, server 1 {doubt}: it exited"));
     }
@@ -113,7 +135,10 @@ fn clock_skew_makes_keys_expire_early() {
 fn faults_that_cannot_reach_the_server_are_skipped() {
     let without_library = ("server.sh", "exec ", "exec env -u LD_PRELOAD ");
     let data_elsewhere = ("fsync-no.toml", "{data}", "{shared}");
-    let Some(found) = run_redis("no", "skew,power-cut", &[without_library, data_elsewhere], 2) else { return };
+    let Some(found) = run_redis("no", "skew,power-cut", &[without_library, data_elsewhere], 2)
+    else {
+        return;
+    };
     assert_mentions(&found["doubts"], "skew was never installed: server 1 does not read the time");
     assert_mentions(&found["doubts"], "power-cut was never installed: server 1 has stored nothing");
 }

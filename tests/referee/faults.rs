@@ -13,32 +13,41 @@ async fn keeps_its_promises(run: Run) {
     let (findings, verdict) = run.judged().await;
     for found in &findings {
         for kind in &kinds {
-            let installed = found.faults.iter().any(|f| f.kind == *kind && f.state == FaultState::Installed);
+            let installed =
+                found.faults.iter().any(|f| f.kind == *kind && f.state == FaultState::Installed);
             assert!(installed, "{kind}: {:?}", found.faults);
         }
     }
-    assert_eq!(verdict, Some(Verdict::Holds), "{}", findings.iter().map(shown).collect::<Vec<_>>().join("\n"));
+    assert_eq!(
+        verdict,
+        Some(Verdict::Holds),
+        "{}",
+        findings.iter().map(shown).collect::<Vec<_>>().join("\n")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn both_modes_keep_their_promises_through_odd_cuts_and_bad_links() {
     let faults = "ring,bridge,oneway,loss,drop-response";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 31 }).await;
+    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 31 })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn both_modes_keep_their_promises_through_membership_changes_transfers_and_full_restarts() {
     let faults = "membership,transfer,kill-all";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 3, seconds: 26, faults, seed: 32 }).await;
+    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 3, seconds: 26, faults, seed: 32 })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn both_modes_keep_their_promises_through_chaos_and_with_only_a_core_left() {
     let faults = "chaos,core-only";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 33 }).await;
+    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 33 })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,25 +56,43 @@ async fn both_modes_keep_their_promises_while_wall_clocks_jump() {
     if clock::library().is_none() {
         return skipped(clock::MISSING);
     }
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 3, seconds: 10, faults: "skew", seed: 34 }).await;
+    keeps_its_promises(Run {
+        systems: &["cp", "ap"],
+        nodes: 3,
+        seconds: 10,
+        faults: "skew",
+        seed: 34,
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn a_node_with_corrupt_files_does_not_spread_the_damage() {
-    keeps_its_promises(Run { systems: &["cp"], nodes: 3, seconds: 10, faults: "corrupt", seed: 35 }).await;
+    keeps_its_promises(Run {
+        systems: &["cp"],
+        nodes: 3,
+        seconds: 10,
+        faults: "corrupt",
+        seed: 35,
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn both_modes_keep_their_promises_while_disks_hang_or_are_slow() {
     let faults = "disk-hang,disk-slow";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 32, faults, seed: 38 }).await;
+    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 32, faults, seed: 38 })
+        .await;
 }
 
 fn all_installed(found: &Value) {
     let faults = found["faults"].as_array().unwrap();
-    assert!(!faults.is_empty() && faults.iter().all(|fault| fault["state"] == "installed"), "{faults:?}");
+    assert!(
+        !faults.is_empty() && faults.iter().all(|fault| fault["state"] == "installed"),
+        "{faults:?}"
+    );
 }
 
 #[test]
@@ -76,18 +103,30 @@ fn a_node_with_a_full_disk_goes_on_running_and_loses_nothing() {
     }
     let dir = temporary();
     let out = dir.path().join("run");
-    let args =
-        ["--systems", "cp", "--nodes", "3", "--seconds-per-system", "18", "--seed", "36", "--faults", "disk-full"];
+    let args = [
+        "--systems",
+        "cp",
+        "--nodes",
+        "3",
+        "--seconds-per-system",
+        "18",
+        "--seed",
+        "36",
+        "--faults",
+        "disk-full",
+    ];
     let (code, report, printed) = by_program(&out, &args);
     let found = &report["systems"][0];
     assert_eq!(code, Some(0), "{printed}");
     all_installed(found);
     let detail = found["faults"][0]["detail"].as_str().unwrap();
     assert!(detail.contains("it went on without room"), "{detail}");
-    let left =
-        std::fs::read_dir(out.join("cp")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let left = std::fs::read_dir(out.join("cp"))
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert_eq!(
-        left.filter(|name| name.starts_with("node-") && !name.ends_with(".log")).collect::<Vec<_>>(),
+        left.filter(|name| name.starts_with("node-") && !name.ends_with(".log"))
+            .collect::<Vec<_>>(),
         Vec::<String>::new()
     );
 }
@@ -100,7 +139,16 @@ fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
         return skipped(&why);
     }
     let dir = temporary();
-    let args = ["--systems", "cp-range-syncs", "--seconds-per-system", "30", "--seed", "39", "--faults", "power-cut"];
+    let args = [
+        "--systems",
+        "cp-range-syncs",
+        "--seconds-per-system",
+        "30",
+        "--seed",
+        "39",
+        "--faults",
+        "power-cut",
+    ];
     let (exit, report, printed) = by_program(&dir.path().join("run"), &args);
     assert_eq!(exit, Some(1), "{printed}");
     let promises = report["systems"][0]["promises"].as_array().unwrap();
@@ -117,19 +165,30 @@ fn acknowledged_writes_survive_a_power_cut_of_all_nodes_only_with_fsync() {
     }
     let dir = temporary();
     let check = |system: &str, faults: &[&str], code, verdict| {
-        let (exit, report, printed) = by_program(&dir.path().join(system), &[&["--systems", system], faults].concat());
+        let (exit, report, printed) =
+            by_program(&dir.path().join(system), &[&["--systems", system], faults].concat());
         let found = &report["systems"][0];
         assert_eq!(exit, Some(code), "{printed}");
         all_installed(found);
-        let lost =
-            found["promises"].as_array().unwrap().iter().find(|promise| promise["id"] == "nothing-lost").unwrap();
+        let lost = found["promises"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|promise| promise["id"] == "nothing-lost")
+            .unwrap();
         assert_eq!(lost["verdict"], verdict, "{system}: {lost}");
     };
-    check("cp", &["--nodes", "3", "--seconds-per-system", "10", "--seed", "37", "--faults", "power-cut"], 0, "holds");
+    check(
+        "cp",
+        &["--nodes", "3", "--seconds-per-system", "10", "--seed", "37", "--faults", "power-cut"],
+        0,
+        "holds",
+    );
 
     // Under heavy writes the flawed nodes would damage their files, and never show what they lost.
     let schedule = dir.path().join("cp/schedule.json");
     let planned = std::fs::read_to_string(&schedule).unwrap();
-    std::fs::write(&schedule, planned.replace(r#""before_sync": true"#, r#""before_sync": false"#)).unwrap();
+    std::fs::write(&schedule, planned.replace(r#""before_sync": true"#, r#""before_sync": false"#))
+        .unwrap();
     check("cp-loses-fsyncs", &["--schedule", schedule.to_str().unwrap()], 1, "violated");
 }

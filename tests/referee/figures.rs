@@ -53,9 +53,13 @@ fn list(value: &Value) -> &[Value] {
 
 impl History {
     fn read(report: &Value) -> Self {
-        let lines = std::fs::read_to_string(format!("{RUNS}/{}/history.ndjson", text(&report["system"]))).unwrap();
-        let events: Vec<Value> = lines.lines().skip(1).map(|line| serde_json::from_str(line).unwrap()).collect();
-        let ends = events.iter().filter(|event| event["process"].is_u64() && event["type"] != "invoke");
+        let lines =
+            std::fs::read_to_string(format!("{RUNS}/{}/history.ndjson", text(&report["system"])))
+                .unwrap();
+        let events: Vec<Value> =
+            lines.lines().skip(1).map(|line| serde_json::from_str(line).unwrap()).collect();
+        let ends =
+            events.iter().filter(|event| event["process"].is_u64() && event["type"] != "invoke");
         let call = |end: &Value| Call {
             f: text(&end["f"]).to_owned(),
             value: end["value"].clone(),
@@ -66,7 +70,9 @@ impl History {
             end: match (text(&end["type"]), text(&end["error"]).to_lowercase()) {
                 ("ok", _) => "answered",
                 ("info", _) => "unknown",
-                (_, error) if error.contains("timed out") || error.contains("connection lost") => "got no answer",
+                (_, error) if error.contains("timed out") || error.contains("connection lost") => {
+                    "got no answer"
+                }
                 _ => "refused",
             },
         };
@@ -74,21 +80,40 @@ impl History {
         for event in events.iter().filter(|event| event["f"] == "fault") {
             let value = &event["value"];
             let nodes = list(&report["nodes"]);
-            let lost_peers = |node: &Value| list(&value["cut"]).iter().filter(|link| link[0] == *node).count();
-            let small_side = nodes.iter().filter(|node| lost_peers(node) * 2 >= nodes.len()).map(number).collect();
+            let lost_peers =
+                |node: &Value| list(&value["cut"]).iter().filter(|link| link[0] == *node).count();
+            let small_side = nodes
+                .iter()
+                .filter(|node| lost_peers(node) * 2 >= nodes.len())
+                .map(number)
+                .collect();
             let killed = list(&value["nodes"]).iter().map(number).collect();
-            let fault = faults.entry(number(&value["id"])).or_insert(Fault { times: Vec::new(), small_side, killed });
+            let fault = faults.entry(number(&value["id"])).or_insert(Fault {
+                times: Vec::new(),
+                small_side,
+                killed,
+            });
             fault.times.push(number(&event["time"]));
         }
         assert!(faults.values().all(|fault| fault.times.len() == 4));
-        Self { calls: ends.map(call).collect(), faults: faults.into_values().collect(), events, report: report.clone() }
+        Self {
+            calls: ends.map(call).collect(),
+            faults: faults.into_values().collect(),
+            events,
+            report: report.clone(),
+        }
     }
 
     fn period(&self, call: &Call) -> &'static str {
-        let met = self.faults.iter().find(|fault| fault.times[0] <= call.to && call.from <= fault.times[3]);
+        let met = self
+            .faults
+            .iter()
+            .find(|fault| fault.times[0] <= call.to && call.from <= fault.times[3]);
         let Some(Fault { times, small_side, killed }) = met else { return "no fault" };
         match () {
-            _ if call.was_stopped || (killed.contains(&call.node) && call.end != "answered") => "not counted",
+            _ if call.was_stopped || (killed.contains(&call.node) && call.end != "answered") => {
+                "not counted"
+            }
             _ if call.from < times[1] || call.to > times[2] => "as faults changed",
             _ if small_side.is_empty() => "faults without sides",
             _ if small_side.contains(&call.node) => "small side",
@@ -102,10 +127,9 @@ impl History {
 
     /// Returns how long each answered call took.
     fn latency(&self, in_faults: bool) -> Vec<u64> {
-        let calls = self
-            .calls
-            .iter()
-            .filter(|call| (self.period(call) != "no fault") == in_faults && self.period(call) != "not counted");
+        let calls = self.calls.iter().filter(|call| {
+            (self.period(call) != "no fault") == in_faults && self.period(call) != "not counted"
+        });
         calls.filter(|call| call.end == "answered").map(|call| call.to - call.from).collect()
     }
 
@@ -117,34 +141,46 @@ impl History {
     fn changes(&self) -> Vec<(u64, &Value)> {
         let events = self.of_kind("watched").into_iter();
         events
-            .flat_map(|event| list(&event["value"]["changes"]).iter().map(|one| (number(&event["time"]), one)))
+            .flat_map(|event| {
+                list(&event["value"]["changes"]).iter().map(|one| (number(&event["time"]), one))
+            })
             .collect()
     }
 
     fn grants(&self) -> impl Iterator<Item = &Call> {
-        self.calls.iter().filter(|call| call.f == "register" && call.value["result"]["granted"].is_object())
+        self.calls
+            .iter()
+            .filter(|call| call.f == "register" && call.value["result"]["granted"].is_object())
     }
 
     fn longest_pause(&self) -> u64 {
         let writes = self.calls.iter().filter(|call| is_write(call) && call.end == "answered");
         let acks: Vec<u64> = writes.map(|call| call.to).collect();
-        let in_fault = |pair: &&[u64]| self.faults.iter().any(|f| pair[1] > f.times[0] && pair[0] < f.times[3]);
+        let in_fault = |pair: &&[u64]| {
+            self.faults.iter().any(|f| pair[1] > f.times[0] && pair[0] < f.times[3])
+        };
         acks.windows(2).filter(in_fault).map(|pair| pair[1] - pair[0]).max().expect("writes")
     }
 
     fn name_delays(&self) -> Vec<u64> {
         let delay = |(at, change): (u64, &Value)| {
             let is_it = |call: &&Call| call.value["result"]["granted"]["token"] == change["token"];
-            let grant = self.grants().filter(|call| call.value["name"] == change["key"]).find(is_it)?;
+            let grant =
+                self.grants().filter(|call| call.value["name"] == change["key"]).find(is_it)?;
             Some(at.saturating_sub(grant.to))
         };
         let mut had = Vec::new();
         let mut first = Vec::new();
         for event in self.of_kind("watched") {
             for (field, is_event) in [("entries", false), ("changes", true)] {
-                for change in list(&event["value"][field]).iter().filter(|change| change["kind"] == "granted") {
+                for change in
+                    list(&event["value"][field]).iter().filter(|change| change["kind"] == "granted")
+                {
                     let entry = (&event["process"], &change["key"], &change["token"]);
-                    first.extend((is_event && !had.contains(&entry)).then(|| (number(&event["time"]), change)));
+                    first.extend(
+                        (is_event && !had.contains(&entry))
+                            .then(|| (number(&event["time"]), change)),
+                    );
                     had.push(entry);
                 }
             }
@@ -159,17 +195,22 @@ impl History {
             let of_lease = || self.calls.iter().filter(|call| call.value["lease"] == *lease);
             let may_revoke = |call: &Call| {
                 call.f == "revoke"
-                    && (call.end == "unknown" || ["now", "before"].contains(&text(&call.value["result"])))
+                    && (call.end == "unknown"
+                        || ["now", "before"].contains(&text(&call.value["result"])))
             };
-            let proofs =
-                of_lease().filter(|call| call.value["result"] == "made" || call.value["result"]["alive"].is_object());
+            let proofs = of_lease().filter(|call| {
+                call.value["result"] == "made" || call.value["result"]["alive"].is_object()
+            });
             // A node rounds the time to live to milliseconds.
-            let due = proofs.map(|call| call.from).max()? + (number(&made.value["ttl_ms"]) - 1) * 1_000_000;
-            let is_expiry = |one: &Value| one["lease"] == *lease && text(&one["kind"]).ends_with("expired");
+            let due = proofs.map(|call| call.from).max()?
+                + (number(&made.value["ttl_ms"]) - 1) * 1_000_000;
+            let is_expiry =
+                |one: &Value| one["lease"] == *lease && text(&one["kind"]).ends_with("expired");
             let (at, _) = changes.iter().find(|(at, one)| *at >= due && is_expiry(one))?;
             (!of_lease().any(may_revoke)).then(|| at - due)
         };
-        let mut made: Vec<&Call> = self.calls.iter().filter(|call| call.f == "create-lease").collect();
+        let mut made: Vec<&Call> =
+            self.calls.iter().filter(|call| call.f == "create-lease").collect();
         made.sort_by_key(|call| text(&call.value["lease"]));
         made.dedup_by_key(|call| text(&call.value["lease"]));
         made.into_iter().filter_map(delay).collect()
@@ -187,9 +228,13 @@ impl History {
                 &view["value"]["groups"],
             ));
         }
-        let mut edges: Vec<u64> = by_node.values().flatten().flat_map(|(from, to, _)| [*from, *to]).collect();
+        let mut edges: Vec<u64> =
+            by_node.values().flatten().flat_map(|(from, to, _)| [*from, *to]).collect();
         edges.sort_unstable();
-        let groups = by_node.values().flatten().flat_map(|(.., groups)| groups.as_object().expect("groups").keys());
+        let groups = by_node
+            .values()
+            .flatten()
+            .flat_map(|(.., groups)| groups.as_object().expect("groups").keys());
         let mut since = BTreeMap::from_iter(groups.map(|group| (group, None)));
         let mut longest = None;
         for pair in edges.windows(2).filter(|pair| pair[0] < pair[1]) {
@@ -197,17 +242,23 @@ impl History {
             let around = by_node.iter().filter_map(|(node, views)| {
                 let first = views.iter().rposition(|(_, to, _)| *to <= pair[0])?;
                 let last = views.iter().position(|(from, ..)| *from >= pair[1])?;
-                let was_killed =
-                    |f: &Fault| f.killed.contains(node) && f.times[0] <= views[last].1 && views[first].1 <= f.times[3];
+                let was_killed = |f: &Fault| {
+                    f.killed.contains(node)
+                        && f.times[0] <= views[last].1
+                        && views[first].1 <= f.times[3]
+                };
                 (!self.faults.iter().any(was_killed)).then(|| &views[first..=last])
             });
             let around: Vec<_> = around.collect();
             for (group, since) in &mut since {
                 let all = |views: &[(u64, u64, &Value)], member: &Value, is_there: bool| {
-                    views.iter().all(|(.., groups)| list(&groups[*group]).contains(member) == is_there)
+                    views
+                        .iter()
+                        .all(|(.., groups)| list(&groups[*group]).contains(member) == is_there)
                 };
                 let differ = around.iter().any(|one| {
-                    let mut had = list(&one[0].2[*group]).iter().filter(|member| all(one, member, true));
+                    let mut had =
+                        list(&one[0].2[*group]).iter().filter(|member| all(one, member, true));
                     had.any(|member| around.iter().any(|other| all(other, member, false)))
                 });
                 *since = differ.then(|| since.unwrap_or(pair[0]));
@@ -225,16 +276,31 @@ impl History {
         let names: BTreeSet<&str> = periods.iter().map(|period| text(&period["name"])).collect();
         let ms = |value: &Value| value.as_f64().expect("a time");
         for period in periods {
-            let asked = self.calls.iter().filter(|call| call.f == "register" && call.value["name"] == period["name"]);
-            let before = asked.filter(|call| call.end != "refused" && call.from as f64 / MS <= ms(&period["from_ms"]));
-            assert!(before.map(|call| text(&call.value["owner"])).collect::<BTreeSet<_>>().len() > 1, "{period}");
+            let asked = self
+                .calls
+                .iter()
+                .filter(|call| call.f == "register" && call.value["name"] == period["name"]);
+            let before = asked.filter(|call| {
+                call.end != "refused" && call.from as f64 / MS <= ms(&period["from_ms"])
+            });
+            assert!(
+                before.map(|call| text(&call.value["owner"])).collect::<BTreeSet<_>>().len() > 1,
+                "{period}"
+            );
         }
         for small in self.grants().filter(|call| self.period(call) == "small side") {
-            let of_name = || self.calls.iter().filter(|call| call.value["name"] == small.value["name"]);
-            let is_for_good = of_name().all(|call| call.f != "unregister" && call.value["lease"].is_null());
-            let is_rival =
-                |call: &Call| call.value["name"] == small.value["name"] && call.value["owner"] != small.value["owner"];
-            assert!(!(is_for_good && self.grants().any(is_rival)) || names.contains(text(&small.value["name"])));
+            let of_name =
+                || self.calls.iter().filter(|call| call.value["name"] == small.value["name"]);
+            let is_for_good =
+                of_name().all(|call| call.f != "unregister" && call.value["lease"].is_null());
+            let is_rival = |call: &Call| {
+                call.value["name"] == small.value["name"]
+                    && call.value["owner"] != small.value["owner"]
+            };
+            assert!(
+                !(is_for_good && self.grants().any(is_rival))
+                    || names.contains(text(&small.value["name"]))
+            );
         }
         let times = periods.iter().map(|period| ms(&period["to_ms"]) - ms(&period["from_ms"]));
         Some((names.len(), times.max_by(f64::total_cmp)?))
@@ -247,9 +313,11 @@ impl History {
             return outcomes(self.calls_of(period));
         }
         if let Some(period) = title.strip_prefix("Writes acknowledged, ") {
-            let writes: Vec<&Call> = self.calls_of(period).into_iter().filter(|call| is_write(call)).collect();
+            let writes: Vec<&Call> =
+                self.calls_of(period).into_iter().filter(|call| is_write(call)).collect();
             let has_acked = |Fault { times, small_side, .. }: &Fault| {
-                let inside = writes.iter().filter(|call| times[1] <= call.from && call.to <= times[2]);
+                let inside =
+                    writes.iter().filter(|call| times[1] <= call.from && call.to <= times[2]);
                 inside.map(|call| call.end == "answered").max().filter(|_| !small_side.is_empty())
             };
             let cuts: Vec<bool> = self.faults.iter().filter_map(has_acked).collect();
@@ -262,12 +330,17 @@ impl History {
         match title {
             "Calls not counted" => alone(self.calls_of("not counted").len().to_string()),
             "Names with two owners" => match self.two_owners() {
-                Some((names, longest)) => Some((names.to_string(), format!("for up to {}", time(longest)))),
+                Some((names, longest)) => {
+                    Some((names.to_string(), format!("for up to {}", time(longest))))
+                }
                 None => alone("none".to_owned()),
             },
             "Servers disagree about members" => {
-                let reads: Vec<&Call> =
-                    self.calls_of("small side").into_iter().filter(|call| call.f == "members").collect();
+                let reads: Vec<&Call> = self
+                    .calls_of("small side")
+                    .into_iter()
+                    .filter(|call| call.f == "members")
+                    .collect();
                 let note = match reads.iter().filter(|call| call.end == "answered").count() {
                     _ if self.report["system"] == "cp" => "no client got an old list".to_owned(),
                     0 => "small side served no list".to_owned(),
@@ -281,9 +354,14 @@ impl History {
             }
             // The mutations of the guarantee `fresh-reads` test which reads are stale.
             "Stale reads" => {
-                let reads = self.calls.iter().filter(|call| ["whereis", "members"].contains(&call.f.as_str()));
+                let reads = self
+                    .calls
+                    .iter()
+                    .filter(|call| ["whereis", "members"].contains(&call.f.as_str()));
                 let answered = reads.filter(|call| call.end == "answered").count();
-                let promise = list(&self.report["promises"]).iter().find(|promise| promise["id"] == "fresh-reads")?;
+                let promise = list(&self.report["promises"])
+                    .iter()
+                    .find(|promise| promise["id"] == "fresh-reads")?;
                 let age = time(self.report["stale_reads"]["age_max_ms"].as_f64()?);
                 match number(&promise["violations"]) {
                     0 => alone(format!("0 of {answered}")),
@@ -297,13 +375,18 @@ impl History {
             "Longest pause of writes" => alone(time(self.longest_pause() as f64 / MS)),
             "Conflict records" => {
                 let reports = self.of_kind("conflicts");
-                let records: Vec<&Value> = reports.iter().flat_map(|event| list(&event["value"]["records"])).collect();
-                let different =
-                    |field: &str| records.iter().map(|record| text(&record[field])).collect::<BTreeSet<_>>().len();
+                let records: Vec<&Value> =
+                    reports.iter().flat_map(|event| list(&event["value"]["records"])).collect();
+                let different = |field: &str| {
+                    records.iter().map(|record| text(&record[field])).collect::<BTreeSet<_>>().len()
+                };
                 match records.len() {
                     _ if reports.is_empty() => None,
                     0 => alone("none".to_owned()),
-                    _ => Some((different("id").to_string(), format!("for {} names", different("name")))),
+                    _ => Some((
+                        different("id").to_string(),
+                        format!("for {} names", different("name")),
+                    )),
                 }
             }
             "Latency, no fault" => quantiles(&self.latency(false), "call"),
@@ -312,8 +395,10 @@ impl History {
             "Watchers learn that a lease ran out" => quantiles(&self.expiry_delays(), "lease"),
             "Stalls of the machine" => {
                 let stalls = self.of_kind("stall");
-                let longest =
-                    stalls.iter().map(|stall| number(&stall["time"]) - number(&stall["value"]["since"])).max()?;
+                let longest = stalls
+                    .iter()
+                    .map(|stall| number(&stall["time"]) - number(&stall["value"]["since"]))
+                    .max()?;
                 Some((stalls.len().to_string(), format!("for up to {}", time(longest as f64 / MS))))
             }
             _ => panic!("the figure “{title}” is not counted again: add it to this match"),
@@ -344,14 +429,19 @@ fn outcomes(calls: Vec<&Call>) -> Option<(String, String)> {
 
 /// Returns the least time that this share of the times does not exceed.
 fn percentile(times: &[u64], percent: usize) -> String {
-    let is_enough = |time: &&u64| times.iter().filter(|other| other <= time).count() * 100 >= times.len() * percent;
+    let is_enough = |time: &&u64| {
+        times.iter().filter(|other| other <= time).count() * 100 >= times.len() * percent
+    };
     time((*times.iter().filter(is_enough).min().expect("times") as f64 / 1e3).round() / 1e3)
 }
 
 fn quantiles(times: &[u64], noun: &str) -> Option<(String, String)> {
     let of = format!("{} {noun}{}", times.len(), if times.len() == 1 { "" } else { "s" });
     (!times.is_empty()).then(|| {
-        (format!("median {}", percentile(times, 50)), format!("99th percentile {}, of {of}", percentile(times, 99)))
+        (
+            format!("median {}", percentile(times, 50)),
+            format!("99th percentile {}, of {of}", percentile(times, 99)),
+        )
     })
 }
 
@@ -373,17 +463,29 @@ fn page_and_histories() -> (Value, Vec<History>) {
 fn every_figure_of_the_page_and_the_terminal_is_that_of_the_history() {
     let (page, histories) = page_and_histories();
     let terminal = terminal_table(judged(), 250);
-    let cells: Vec<Vec<&str>> = terminal.lines().map(|line| line.split(['│', '┆']).map(str::trim).collect()).collect();
-    assert!(list(&page["first_figures"]).len() == 6 && list(&page["figures"]).len() >= 12, "a figure is missing");
+    let cells: Vec<Vec<&str>> =
+        terminal.lines().map(|line| line.split(['│', '┆']).map(str::trim).collect()).collect();
+    assert!(
+        list(&page["first_figures"]).len() == 6 && list(&page["figures"]).len() >= 12,
+        "a figure is missing"
+    );
     for row in list(&page["first_figures"]).iter().chain(list(&page["figures"])) {
         let title = text(&row["title"]);
         for (at, history) in histories.iter().enumerate() {
-            let counted = history.figure(title).map(|(value, note)| json!({ "value": value, "note": note }));
+            let counted =
+                history.figure(title).map(|(value, note)| json!({ "value": value, "note": note }));
             assert_eq!(row["values"][at], json!(counted), "{title}, {}", history.report["system"]);
             if list(&page["first_figures"]).contains(row) {
-                let line = cells.iter().position(|line| line.get(1) == Some(&title)).expect("the terminal has it");
+                let line = cells
+                    .iter()
+                    .position(|line| line.get(1) == Some(&title))
+                    .expect("the terminal has it");
                 let cell = |line: usize| cells[line].get(2 + at).copied().unwrap_or_default();
-                assert_eq!(json!({ "value": cell(line), "note": cell(line + 1) }), json!(counted), "{terminal}");
+                assert_eq!(
+                    json!({ "value": cell(line), "note": cell(line + 1) }),
+                    json!(counted),
+                    "{terminal}"
+                );
             }
         }
     }
@@ -392,22 +494,30 @@ fn every_figure_of_the_page_and_the_terminal_is_that_of_the_history() {
 #[test]
 fn the_opening_is_true_of_the_history() {
     let (_, report) = page_and_json(judged());
-    let [cp, ap] = &list(&report["systems"]).iter().map(History::read).collect::<Vec<_>>()[..] else { panic!("two") };
+    let [cp, ap] = &list(&report["systems"]).iter().map(History::read).collect::<Vec<_>>()[..]
+    else {
+        panic!("two")
+    };
     for history in [cp, ap] {
         let kinds: Vec<bool> = history.faults.iter().map(|fault| fault.killed.is_empty()).collect();
         assert_eq!((kinds, list(&history.report["nodes"]).len()), (vec![true, false, true], 3));
     }
-    assert!(cp.calls_of("small side").iter().all(|call| call.end != "answered") && cp.two_owners().is_none());
+    assert!(
+        cp.calls_of("small side").iter().all(|call| call.end != "answered")
+            && cp.two_owners().is_none()
+    );
     assert!(ap.calls.iter().all(|call| call.end == "answered" || ap.period(call) == "not counted"));
     for Fault { times, .. } in cp.faults.iter().filter(|fault| fault.killed.is_empty()) {
         let mut writes = cp.calls_of("large side").into_iter().filter(|call| is_write(call));
-        assert!(writes.any(|call| call.end == "answered" && (times[1]..times[2]).contains(&call.to)));
+        assert!(
+            writes.any(|call| call.end == "answered" && (times[1]..times[2]).contains(&call.to))
+        );
     }
     let (names, longest) = ap.two_owners().expect("both sides granted names");
     let opening = format!(
-        "Three servers, cut in two twice, and a minority killed. cp kept working where it had a majority, served no call \
-         on the small side, and no name had two owners. ap answered every call to servers that were up, \
-         {names} names had two owners for up to {}, and servers \
+        "Three servers, cut in two twice, and a minority killed. cp kept working where it had a \
+         majority, served no call on the small side, and no name had two owners. ap answered every \
+         call to servers that were up, {names} names had two owners for up to {}, and servers \
          disagreed about group members for up to {}.",
         time(longest),
         time(ap.longest_disagreement().expect("both sides took members"))
@@ -416,7 +526,10 @@ fn the_opening_is_true_of_the_history() {
     let terminal = terminal_table(judged(), 100);
     assert!(terminal.replace('\n', " ").starts_with(&format!("{opening}  Use cp for ")));
     let row = terminal.lines().find(|line| line.contains("This run was")).expect("a row");
-    assert_eq!(row.split(['│', '┆']).map(str::trim).collect::<Vec<_>>()[2..4], ["linearizable", "not linearizable"]);
+    assert_eq!(
+        row.split(['│', '┆']).map(str::trim).collect::<Vec<_>>()[2..4],
+        ["linearizable", "not linearizable"]
+    );
 }
 
 #[test]
@@ -425,8 +538,9 @@ fn the_calls_of_all_periods_and_of_all_seconds_add_up() {
     for (system, history) in list(&page["systems"]).iter().zip(&histories) {
         assert_eq!(history.report["operations"], history.calls.len());
         let drawn = |side: &str| -> u64 {
-            let counts =
-                list(&system["availability"]).iter().flat_map(|second| second[side].as_object().unwrap().values());
+            let counts = list(&system["availability"])
+                .iter()
+                .flat_map(|second| second[side].as_object().unwrap().values());
             counts.map(number).sum()
         };
         let small = history.calls_of("small side").len();

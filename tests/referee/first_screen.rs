@@ -22,7 +22,8 @@ use crate::report::comparison;
 
 /// Checks that the first sentence, two timelines and the figures can be seen without scrolling.
 async fn assert_first_screen_fits(browser: &Browser) {
-    let ends = "[...document.querySelectorAll('#opening, #owners .timeline, #first-figures')].map((e) => e.getBoundingClientRect().bottom)";
+    let ends = "[...document.querySelectorAll('#opening, #owners .timeline, \
+        #first-figures')].map((e) => e.getBoundingClientRect().bottom)";
     let ends = browser.eval(ends).await;
     let ends = ends.as_array().expect("a list");
     assert!(ends.len() == 4 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
@@ -54,7 +55,8 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     assert_first_screen_fits(&browser).await;
     // One name and the same cut, but two answers.
     let text = async |system: &str| {
-        let text = format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
+        let text =
+            format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
         browser.eval(&text).await.as_str().expect("a text").to_owned()
     };
     let cp = text("cp").await;
@@ -66,7 +68,8 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     assert!(advice.contains("Use cp for ") && advice.contains("Use ap where "), "{advice}");
     // Both hold different lists of members, but only clients of `ap` get them.
     let lists = async |system: &str| {
-        let bars = format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
+        let bars =
+            format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
         browser.eval(&format!("{bars}.map((bar) => bar.title)")).await.to_string()
     };
     let cp = lists("cp").await;
@@ -74,10 +77,15 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     assert_eq!(cp, "[]");
     assert!(ap.contains("lists differ for ") && !ap.contains(';'), "{ap}");
     // Over the whole run, rows have sides only if these are the same in every cut.
-    browser.eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]").await;
+    browser
+        .eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]")
+        .await;
     browser.eval("report.systems[0].faults[0].small_side = [2]").await;
     browser
-        .eval("report.systems[1].faults.filter((fault) => fault.cut.length).map((cut) => (cut.small_side = [1]))")
+        .eval(
+            "report.systems[1].faults.filter((fault) => fault.cut.length).map((cut) => \
+             (cut.small_side = [1]))",
+        )
         .await;
     browser.click("#all-time").await;
     let cp = text("cp").await;
@@ -95,7 +103,8 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     let files = report_files(&judge(set));
     let summary = files.json["summary"].as_str().expect("a text");
     assert!(
-        summary.contains(" cp and etcd kept working ") && summary.contains(" ap answered every call "),
+        summary.contains(" cp and etcd kept working ")
+            && summary.contains(" ap answered every call "),
         "{summary}"
     );
 }
@@ -107,10 +116,21 @@ fn blocked_run(system: &str, splits: bool) -> FinishedRun {
     log.cut(1_000.0, 4_000.0);
     for (node, side) in [(1, Minority), (4, Majority)] {
         log.ok(node, node, side, 1_100.0, 1_101.0, whereis("scheduler", None));
-        log.call(node, node, side, 1_500.0, register("scheduler", "alice", ""), Some((1_620.0, EventKind::Fail)));
+        log.call(
+            node,
+            node,
+            side,
+            1_500.0,
+            register("scheduler", "alice", ""),
+            Some((1_620.0, EventKind::Fail)),
+        );
     }
     for node in 1..=5 {
-        log.view(node, 9_000.0, if splits && node < 3 { &[("job-7", "worker-9", "worker-9")] } else { &[] });
+        log.view(
+            node,
+            9_000.0,
+            if splits && node < 3 { &[("job-7", "worker-9", "worker-9")] } else { &[] },
+        );
     }
     let facts = vec![Fact::new(MODEL, "in memory")];
     FinishedRun { facts, decides: false, ..log.run(system, CP) }
@@ -124,16 +144,16 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
     let files = report_files(&judged);
     assert_eq!(
         files.json["summary"],
-        "3pc returned data that no accepted request can have written. \
-         Five servers, cut in two. 2pc blocked new writes on both sides, and no name had two owners. \
-         3pc blocked new writes on both sides, and 1 name or group still differed between \
-         servers at the end."
+        "3pc returned data that no accepted request can have written. Five servers, cut in two. \
+         2pc blocked new writes on both sides, and no name had two owners. 3pc blocked new writes \
+         on both sides, and 1 name or group still differed between servers at the end."
     );
     let terminal = terminal_table(&judged, 120);
     assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     for system in ["2pc", "3pc"] {
-        let text = format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
+        let text =
+            format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
         let text = browser.eval(&text).await;
         let text = text.as_str().expect("a text");
         assert!(text.contains("teaching model") && text.contains("nobody gets it"), "{text}");
@@ -146,11 +166,21 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
 fn a_side_that_acknowledged_nothing_in_one_of_two_cuts_is_named() {
     let mut log = Log::default();
     log.cut(1_000.0, 2_000.0);
-    log.call(4, 4, Majority, 1_500.0, register("scheduler", "bob", ""), Some((1_600.0, EventKind::Fail)));
+    log.call(
+        4,
+        4,
+        Majority,
+        1_500.0,
+        register("scheduler", "bob", ""),
+        Some((1_600.0, EventKind::Fail)),
+    );
     log.cut(3_000.0, 4_000.0);
     log.ok(4, 4, Majority, 3_500.0, 3_501.0, register("scheduler", "bob", "1"));
-    let terminal = terminal_table(&judge(RunSet { runs: vec![log.run("database", CP)], ..comparison() }), 120);
-    for words in ["acknowledged no write on the large side in 1 of 2 cuts", "none in 1 of 2 cuts; 1 refused"] {
+    let terminal =
+        terminal_table(&judge(RunSet { runs: vec![log.run("database", CP)], ..comparison() }), 120);
+    for words in
+        ["acknowledged no write on the large side in 1 of 2 cuts", "none in 1 of 2 cuts; 1 refused"]
+    {
         assert!(terminal.replace('\n', " ").contains(words), "{terminal}");
     }
 }
@@ -159,13 +189,23 @@ fn a_side_that_acknowledged_nothing_in_one_of_two_cuts_is_named() {
 async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_cut() {
     let mut log = Log::default();
     log.cut(1_000.0, 2_000.0);
-    log.call(1, 1, Minority, 1_500.0, register("scheduler", "alice", ""), Some((1_600.0, EventKind::Fail)));
+    log.call(
+        1,
+        1,
+        Minority,
+        1_500.0,
+        register("scheduler", "alice", ""),
+        Some((1_600.0, EventKind::Fail)),
+    );
     log.ok(1, 1, Whole, 8_000.0, 8_001.0, register("scheduler", "alice", "1"));
     log.ok(2, 4, Whole, 8_100.0, 8_101.0, register("scheduler", "bob", "2"));
     log.ok(2, 4, Whole, 9_000.0, 9_001.0, whereis("scheduler", Some(("bob", "2"))));
     let files = report_files(&judge(RunSet { runs: vec![log.run("global", CP)], ..comparison() }));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
-    assert_eq!(browser.eval("document.getElementById('owners').innerText.includes('two owners')").await, json!(true));
+    assert_eq!(
+        browser.eval("document.getElementById('owners').innerText.includes('two owners')").await,
+        json!(true)
+    );
     browser.close().await;
 }
 
@@ -176,7 +216,9 @@ async fn the_timeline_needs_nothing_but_its_arguments_and_grows_with_its_data() 
     let style = web::STYLE;
     let script = web::bundle(&[web::TIMELINE]);
     let before = "const before = new Set(Object.getOwnPropertyNames(window));";
-    let text = format!("<style>{style}</style><div></div><script>{before}</script><script>{script}</script>");
+    let text = format!(
+        "<style>{style}</style><div></div><script>{before}</script><script>{script}</script>"
+    );
     std::fs::write(&page, text).unwrap();
     let Some(browser) = Browser::open(&page, &[]).await else { return };
     let new = "Object.getOwnPropertyNames(window).filter((name) => !before.has(name))";
@@ -186,13 +228,19 @@ async fn the_timeline_needs_nothing_but_its_arguments_and_grows_with_its_data() 
         json!({ "to": to, "rows": [{ "name": "server 1", "bars": bars }, { "name": "server 2" }] })
     };
     browser
-        .eval(&format!("(window.drawn = createTimeline(document.querySelector('div'), {}), true)", rows(1_000)))
+        .eval(&format!(
+            "(window.drawn = createTimeline(document.querySelector('div'), {}), true)",
+            rows(1_000)
+        ))
         .await;
     let left = "document.querySelector('.tl-bar').style.left";
     assert_eq!(browser.eval(left).await, json!("50%"));
     browser.eval(&format!("(drawn.update({}), true)", rows(2_000))).await;
     assert_eq!(browser.eval(left).await, json!("25%"));
-    assert_eq!(browser.eval("document.querySelector('div').innerText.includes('server 2')").await, json!(true));
+    assert_eq!(
+        browser.eval("document.querySelector('div').innerText.includes('server 2')").await,
+        json!(true)
+    );
     assert_eq!(browser.problems().await, Vec::<String>::new());
     browser.close().await;
 }

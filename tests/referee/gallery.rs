@@ -19,7 +19,10 @@ fn default_run(node: &str) -> (Option<i32>, String) {
     let dir = temporary();
     let system = format!("maelstrom:python3 -B examples/maelstrom/{node} {{data}}");
     let mut compare = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    compare.args(["compare", "--systems", &system, "--out"]).arg(dir.path().join("run")).current_dir(ROOT);
+    compare
+        .args(["compare", "--systems", &system, "--out"])
+        .arg(dir.path().join("run"))
+        .current_dir(ROOT);
     let done = compare.output().unwrap();
     (done.status.code(), String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned())
 }
@@ -27,7 +30,16 @@ fn default_run(node: &str) -> (Option<i32>, String) {
 #[test]
 fn the_docs_list_every_bug_of_the_gallery() {
     let gallery = std::fs::read_to_string(format!("{ROOT}/examples/maelstrom/gallery.py")).unwrap();
-    let switches = gallery.split("BUGS = {").nth(1).unwrap().split('}').next().unwrap().split('"').skip(1).step_by(2);
+    let switches = gallery
+        .split("BUGS = {")
+        .nth(1)
+        .unwrap()
+        .split('}')
+        .next()
+        .unwrap()
+        .split('"')
+        .skip(1)
+        .step_by(2);
     let documented: Vec<String> = documented_bugs().into_iter().map(|(bug, _)| bug).collect();
     assert_eq!(switches.collect::<Vec<_>>(), documented);
 }

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_referee::{
-    Abilities, ActionName, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState,
-    FinishedRun, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult, Operation, Process, Promises,
-    RegisterResult, Side, View, WatcherEvent, WhereisResult,
+    Abilities, ActionName, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent,
+    FaultState, FinishedRun, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult,
+    Operation, Process, Promises, RegisterResult, Side, View, WatcherEvent, WhereisResult,
 };
 
 pub const CP: Promises = Promises { converges: false, ..Promises::LINEARIZABLE };
-pub const AP: Promises = Promises { available: true, converges: true, records: true, ..Promises::NONE };
+pub const AP: Promises =
+    Promises { available: true, converges: true, records: true, ..Promises::NONE };
 
 /// Abilities of systems with only names, groups and conflicts.
 pub const PLAIN: Abilities = Abilities { names: true, conflicts: true, ..Abilities::GROUPS };
@@ -60,7 +61,13 @@ impl Log {
         end: Option<(f64, EventKind)>,
     ) {
         let asked = without_result(&operation);
-        let at = self.push(micros(from), EventKind::Invoke, Process::Client(process), asked.clone(), None);
+        let at = self.push(
+            micros(from),
+            EventKind::Invoke,
+            Process::Client(process),
+            asked.clone(),
+            None,
+        );
         self.events[at].1.node = Some(node);
         self.events[at].1.side = Some(side);
         if let Some((to, kind)) = end {
@@ -79,7 +86,15 @@ impl Log {
         self.events.last_mut().unwrap().1.error = Some(error.to_owned());
     }
 
-    pub fn ok(&mut self, process: u64, node: u64, side: Side, from: f64, to: f64, operation: Operation) {
+    pub fn ok(
+        &mut self,
+        process: u64,
+        node: u64,
+        side: Side,
+        from: f64,
+        to: f64,
+        operation: Operation,
+    ) {
         self.call(process, node, side, from, operation, Some((to, EventKind::Ok)));
     }
 
@@ -92,7 +107,15 @@ impl Log {
         self.fault("halves", from, to, between(&LEFT, &RIGHT), Vec::new(), FaultState::Installed);
     }
 
-    pub fn fault(&mut self, kind: &str, from: f64, to: f64, cut: Vec<(u64, u64)>, nodes: Vec<u64>, state: FaultState) {
+    pub fn fault(
+        &mut self,
+        kind: &str,
+        from: f64,
+        to: f64,
+        cut: Vec<(u64, u64)>,
+        nodes: Vec<u64>,
+        state: FaultState,
+    ) {
         self.faults += 1;
         let action = match nodes[..] {
             [] => ActionName::Cut,
@@ -115,7 +138,9 @@ impl Log {
         };
         let begin = fault_event(true);
         let end = fault_event(false);
-        for (at, operation) in [(from, begin.clone()), (from + 1.0, begin), (to, end.clone()), (to + 1.0, end)] {
+        for (at, operation) in
+            [(from, begin.clone()), (from + 1.0, begin), (to, end.clone()), (to + 1.0, end)]
+        {
             self.nemesis(at, operation);
         }
     }
@@ -124,13 +149,33 @@ impl Log {
         self.full_view(node, at, names, &[]);
     }
 
-    pub fn full_view(&mut self, node: u64, at: f64, names: &[(&str, &str, &str)], groups: &[(&str, &[&str])]) {
-        let names = names.iter().map(|(name, owner, token)| (name.to_string(), (owner.to_string(), token.to_string())));
+    pub fn full_view(
+        &mut self,
+        node: u64,
+        at: f64,
+        names: &[(&str, &str, &str)],
+        groups: &[(&str, &[&str])],
+    ) {
+        let names = names
+            .iter()
+            .map(|(name, owner, token)| (name.to_string(), (owner.to_string(), token.to_string())));
         let groups = groups.iter().map(|(group, members)| (group.to_string(), set(members)));
         let view = View { node, names: names.collect(), groups: groups.collect(), leader: None };
         let asked = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
-        let begun = self.push(micros(at), EventKind::Invoke, Process::Observer, Operation::View(asked), None);
-        self.push(micros(at + 1.0), EventKind::Ok, Process::Observer, Operation::View(view), Some(begun));
+        let begun = self.push(
+            micros(at),
+            EventKind::Invoke,
+            Process::Observer,
+            Operation::View(asked),
+            None,
+        );
+        self.push(
+            micros(at + 1.0),
+            EventKind::Ok,
+            Process::Observer,
+            Operation::View(view),
+            Some(begun),
+        );
     }
 
     pub fn records(&mut self, node: u64, at: f64, records: &[Conflict]) {
@@ -141,7 +186,13 @@ impl Log {
 
     /// Adds an event that a watcher received from node 1.
     pub fn watched(&mut self, watcher: u64, at: f64, event: WatcherEvent) {
-        let end = self.push(micros(at), EventKind::Ok, Process::Watcher(watcher), Operation::Watched(event), None);
+        let end = self.push(
+            micros(at),
+            EventKind::Ok,
+            Process::Watcher(watcher),
+            Operation::Watched(event),
+            None,
+        );
         self.events[end].1.node = Some(1);
     }
 
@@ -158,7 +209,8 @@ impl Log {
             event.index = place[at];
             event.end_of = end_of.map(|at| place[at]);
         }
-        let mut events: Vec<HistoryEvent> = self.events.into_iter().map(|(_, event, _)| event).collect();
+        let mut events: Vec<HistoryEvent> =
+            self.events.into_iter().map(|(_, event, _)| event).collect();
         events.sort_by_key(|event| event.index);
         events
     }
@@ -205,7 +257,11 @@ pub fn register(name: &str, owner: &str, token: &str) -> Operation {
 }
 
 pub fn create_lease(lease: &str, ttl_ms: u64) -> Operation {
-    Operation::CreateLease { lease: lease.to_owned(), ttl_ms, result: Some(CreateLeaseResult::Made) }
+    Operation::CreateLease {
+        lease: lease.to_owned(),
+        ttl_ms,
+        result: Some(CreateLeaseResult::Made),
+    }
 }
 
 pub fn keep_alive(lease: &str, result: KeepAliveResult) -> Operation {
@@ -219,7 +275,12 @@ pub fn alive(lease: &str) -> Operation {
 /// Registers a name under the lease that has the owner's name.
 pub fn claim(name: &str, owner: &str, token: &str) -> Operation {
     let result = Some(RegisterResult::Granted { token: token.to_owned() });
-    Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: Some(owner.to_owned()), result }
+    Operation::Register {
+        name: name.to_owned(),
+        owner: owner.to_owned(),
+        lease: Some(owner.to_owned()),
+        result,
+    }
 }
 
 pub fn taken(name: &str, owner: &str, by: &str, token: &str) -> Operation {
@@ -228,22 +289,39 @@ pub fn taken(name: &str, owner: &str, by: &str, token: &str) -> Operation {
 }
 
 pub fn unregister(name: &str, token: &str) -> Operation {
-    Operation::Unregister { name: name.to_owned(), token: Some(token.to_owned()), result: Some(EndResult::Now) }
+    Operation::Unregister {
+        name: name.to_owned(),
+        token: Some(token.to_owned()),
+        result: Some(EndResult::Now),
+    }
 }
 
 pub fn whereis(name: &str, found: Option<(&str, &str)>) -> Operation {
-    let found = WhereisResult { owner: found.map(|f| f.0.to_owned()), token: found.map(|f| f.1.to_owned()) };
+    let found = WhereisResult {
+        owner: found.map(|f| f.0.to_owned()),
+        token: found.map(|f| f.1.to_owned()),
+    };
     Operation::Whereis { name: name.to_owned(), result: Some(found) }
 }
 
 pub fn join(group: &str, member: &str, token: &str) -> Operation {
-    let result = Some(JoinResult { token: token.to_owned(), new: true, no_lease: false, revision: token.parse().ok() });
+    let result = Some(JoinResult {
+        token: token.to_owned(),
+        new: true,
+        no_lease: false,
+        revision: token.parse().ok(),
+    });
     Operation::Join { group: group.to_owned(), member: member.to_owned(), lease: None, result }
 }
 
 pub fn leave(group: &str, member: &str, token: &str) -> Operation {
     let result = Some(EndResult::Now);
-    Operation::Leave { group: group.to_owned(), member: member.to_owned(), token: Some(token.to_owned()), result }
+    Operation::Leave {
+        group: group.to_owned(),
+        member: member.to_owned(),
+        token: Some(token.to_owned()),
+        result,
+    }
 }
 
 pub fn members(group: &str, members: &[&str], revision: Option<u64>) -> Operation {
@@ -262,9 +340,9 @@ fn without_result(operation: &Operation) -> Operation {
     let mut asked = operation.clone();
     match &mut asked {
         Operation::Register { result, .. } | Operation::Renew { result, .. } => *result = None,
-        Operation::Unregister { result, .. } | Operation::Leave { result, .. } | Operation::Revoke { result, .. } => {
-            *result = None
-        }
+        Operation::Unregister { result, .. }
+        | Operation::Leave { result, .. }
+        | Operation::Revoke { result, .. } => *result = None,
         Operation::CreateLease { result, .. } => *result = None,
         Operation::KeepAlive { result, .. } => *result = None,
         Operation::Whereis { result, .. } => *result = None,

@@ -4,11 +4,12 @@ use std::fmt::Write;
 
 use quorate_check::Call;
 use quorate_check::models::{
-    GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, TokenValue, Txn, TxnPart,
+    GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, TokenValue,
+    Txn, TxnPart,
 };
 use quorate_referee::{
-    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process, RegisterResult,
-    WhereisResult,
+    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process,
+    RegisterResult, WhereisResult,
 };
 
 /// Returns the invocations and returns of a history in order, each with whether it is a return.
@@ -24,7 +25,10 @@ fn events_in_order<O, R>(calls: &[Call<O, R>]) -> Vec<(&Call<O, R>, bool)> {
 
 /// Writes a history in EDN, one map on each line. `describe` returns `:f` and the rest of the map,
 /// for the invocation and for the return.
-fn edn<O, R>(calls: &[Call<O, R>], describe: impl Fn(&Call<O, R>) -> (&'static str, String, String)) -> String {
+fn edn<O, R>(
+    calls: &[Call<O, R>],
+    describe: impl Fn(&Call<O, R>) -> (&'static str, String, String),
+) -> String {
     let mut text = String::new();
     for (call, returns) in events_in_order(calls) {
         let (f, asked, answered) = describe(call);
@@ -36,13 +40,16 @@ fn edn<O, R>(calls: &[Call<O, R>], describe: impl Fn(&Call<O, R>) -> (&'static s
 
 pub fn register_edn(calls: &[Call<RegisterOp, RegisterRet>]) -> String {
     // In EDN, a compare-and-set that found another value has failed and has no result.
-    let matching: Vec<_> = calls.iter().filter(|call| call.result != Some(RegisterRet::Mismatch)).cloned().collect();
+    let matching: Vec<_> =
+        calls.iter().filter(|call| call.result != Some(RegisterRet::Mismatch)).cloned().collect();
     edn(&matching, |call| match (&call.op, &call.result) {
         (RegisterOp::Read, Some(RegisterRet::Read(value))) => {
             ("read", ":value nil".into(), format!(":value {value:?}"))
         }
         (RegisterOp::Read, _) => ("read", ":value nil".into(), String::new()),
-        (RegisterOp::Write(value), _) => ("write", format!(":value {value:?}"), format!(":value {value:?}")),
+        (RegisterOp::Write(value), _) => {
+            ("write", format!(":value {value:?}"), format!(":value {value:?}"))
+        }
         (RegisterOp::Cas(old, new), _) => {
             ("cas", format!(":value [{old:?} {new:?}]"), format!(":value [{old:?} {new:?}]"))
         }
@@ -84,10 +91,14 @@ pub fn kv_edn(calls: &[Call<KvOp, KvRet>]) -> String {
             ("get", ":key \"k\", :value nil".into(), format!(":key \"k\", :value {text:?}"))
         }
         (KvOp::Get, _) => ("get", ":key \"k\", :value nil".into(), String::new()),
-        (KvOp::Put(text), _) => ("put", format!(":key \"k\", :value {text:?}"), format!(":key \"k\", :value {text:?}")),
-        (KvOp::Append(text), _) => {
-            ("append", format!(":key \"k\", :value {text:?}"), format!(":key \"k\", :value {text:?}"))
+        (KvOp::Put(text), _) => {
+            ("put", format!(":key \"k\", :value {text:?}"), format!(":key \"k\", :value {text:?}"))
         }
+        (KvOp::Append(text), _) => (
+            "append",
+            format!(":key \"k\", :value {text:?}"),
+            format!(":key \"k\", :value {text:?}"),
+        ),
     })
 }
 
@@ -109,7 +120,10 @@ pub fn txn_edn(calls: &[Call<Txn, ()>]) -> String {
     edn(calls, |call| ("txn", value(&call.op, false), value(&call.op, true)))
 }
 
-fn ndjson<O, R>(calls: &[Call<O, R>], operation: impl Fn(&Call<O, R>, bool) -> Operation) -> String {
+fn ndjson<O, R>(
+    calls: &[Call<O, R>],
+    operation: impl Fn(&Call<O, R>, bool) -> Operation,
+) -> String {
     let header = Header {
         format: 1,
         version: "0".to_owned(),

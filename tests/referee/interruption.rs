@@ -19,7 +19,17 @@ fn compare(args: &[&str]) -> Command {
 
 /// Starts a comparison of `cp`, and waits until it reports a phase.
 fn started(out: &Path, faults: &str, phase: &str) -> Child {
-    let args = ["--systems", "cp", "--nodes", "3", "--seconds-per-system", "10", "--faults", faults, "--out"];
+    let args = [
+        "--systems",
+        "cp",
+        "--nodes",
+        "3",
+        "--seconds-per-system",
+        "10",
+        "--faults",
+        faults,
+        "--out",
+    ];
     let mut child = compare(&args).arg(out).spawn().unwrap();
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
     let reached = lines.by_ref().map_while(Result::ok).any(|line| line == format!("cp: {phase}"));
@@ -34,8 +44,9 @@ fn started(out: &Path, faults: &str, phase: &str) -> Child {
 #[cfg(target_os = "linux")]
 fn working_in(out: &Path, but: u32) -> Vec<u32> {
     let named = out.display().to_string();
-    let processes =
-        std::fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let processes = std::fs::read_dir("/proc")
+        .unwrap()
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let ours = |pid: &u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         *pid != but && String::from_utf8_lossy(&line).contains(&named)
@@ -93,7 +104,10 @@ fn an_impossible_comparison_is_refused_in_one_line_before_anything_starts() {
         (&["--systems", "cp,cp"], "cp is given twice"),
         (&["--net", "tun"], "unknown --net \"tun\": use loopback or netns"),
         (&["--nodes", "2"], "faults need at least 3 nodes"),
-        (&["--seconds-per-system", "10", "--faults", "halves,kill,pause"], "take at least 20 s per system"),
+        (
+            &["--seconds-per-system", "10", "--faults", "halves,kill,pause"],
+            "take at least 20 s per system",
+        ),
         (&["--seconds-per-system", "7"], "expected a whole number from 8 to 600"),
         (&["--out", taken], "already exists and is not empty"),
     ];

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_check::Budget;
-use quorate_referee::{CheckOptions, CheckResult, HistoryModel, ResultKind, check_file, read_history};
+use quorate_referee::{
+    CheckOptions, CheckResult, HistoryModel, ResultKind, check_file, read_history,
+};
 use test_support::generated_histories::SeededRng;
 use test_support::temporary;
 
@@ -15,11 +17,19 @@ const BAD: ResultKind = ResultKind::NotLinearizable;
 const UNKNOWN: ResultKind = ResultKind::Unknown;
 
 /// Files in `tests/corpus/forms`. Each is linearizable, and only its last read returns 42.
-const FORMS: [&str; 7] =
-    ["records.edn", "vector.edn", "rows.edn", "history.txt", "spaces.txt", "jepsen.log", "console.log"];
+const FORMS: [&str; 7] = [
+    "records.edn",
+    "vector.edn",
+    "rows.edn",
+    "history.txt",
+    "spaces.txt",
+    "jepsen.log",
+    "console.log",
+];
 
 fn corpus(name: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus").join(name)).unwrap()
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus").join(name))
+        .unwrap()
 }
 
 fn form(name: &str) -> String {
@@ -39,7 +49,8 @@ fn command(bytes: impl AsRef<[u8]>, args: &[&str]) -> (Option<i32>, String) {
     let dir = temporary();
     std::fs::write(dir.path().join("file"), bytes).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    let done = command.arg("check").args(args).arg("file").current_dir(dir.path()).output().unwrap();
+    let done =
+        command.arg("check").args(args).arg("file").current_dir(dir.path()).output().unwrap();
     (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
 }
 
@@ -52,9 +63,14 @@ fn every_form_is_read_up_to_its_last_event() {
         let bad = format!("{}43{}", &good[..at], &good[at + 2..]);
         let line = 1 + good[..at].matches('\n').count();
         for (text, expected) in [(good, GOOD), (bad, BAD)] {
-            for text in [format!("\u{feff}{}", text.replace('\n', "\r\n")), text.trim_end().to_owned(), text] {
+            for text in [
+                format!("\u{feff}{}", text.replace('\n', "\r\n")),
+                text.trim_end().to_owned(),
+                text,
+            ] {
                 std::fs::write(dir.path().join(name), &text).unwrap();
-                let result = check_file(&dir.path().join(name), &CheckOptions::default()).unwrap().result;
+                let result =
+                    check_file(&dir.path().join(name), &CheckOptions::default()).unwrap().result;
                 assert_eq!(ResultKind::of(&result), expected, "{name}: {result:?}");
                 if let Some(found) = result.violation() {
                     assert!(found.reason.starts_with(&format!("line {line}: ")), "{name}: {found}");
@@ -67,7 +83,8 @@ fn every_form_is_read_up_to_its_last_event() {
 #[test]
 fn one_key_can_be_checked_alone() {
     let text = calls("write [\"a\" 5]; write [\"b\" 6]; read [\"a\" nil] => [\"a\" 6]");
-    let why = "file: key \"a\": line 6: process 0 :ok :read [\"a\" 6], but the state can only have been";
+    let why =
+        "file: key \"a\": line 6: process 0 :ok :read [\"a\" 6], but the state can only have been";
     let (code, printed) = command(&text, &["--explain", "--key", "a"]);
     assert!(code == Some(1) && printed.starts_with(why), "{printed}");
     assert_eq!(command(&text, &["--key", "b"]).0, Some(0));
@@ -77,7 +94,12 @@ fn one_key_can_be_checked_alone() {
 fn the_advice_for_values_that_may_name_keys_works() {
     let locks = calls("acquire :a; acquire :b");
     let (_, printed) = command(&locks, &[]);
-    assert!(printed.contains("--key") && printed.contains("the same :key") && printed.contains("line 4"), "{printed}");
+    assert!(
+        printed.contains("--key")
+            && printed.contains("the same :key")
+            && printed.contains("line 4"),
+        "{printed}"
+    );
     assert_eq!(command(&locks, &["--key", "a"]).0, Some(0));
     assert_eq!(verdict(&locks.replace(":value", ":key 0 :value")), BAD);
 }
@@ -92,9 +114,13 @@ fn advice_names_a_model_or_a_file_only_if_it_fits() {
     let dir = temporary();
     let file = dir.path().join("history.edn");
     std::fs::write(&file, calls("write 1")).unwrap();
-    let done = Command::new(env!("CARGO_BIN_EXE_quorate")).arg("check").arg(dir.path()).output().unwrap();
+    let done =
+        Command::new(env!("CARGO_BIN_EXE_quorate")).arg("check").arg(dir.path()).output().unwrap();
     let printed = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.code() == Some(3) && printed.contains(&format!("check {}", file.display())), "{printed}");
+    assert!(
+        done.status.code() == Some(3) && printed.contains(&format!("check {}", file.display())),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -102,9 +128,15 @@ fn the_initial_value_is_reported_and_can_be_chosen() {
     let zero = calls("read nil => 0");
     let seven = calls("read nil => 7");
     let (code, printed) = command(&zero, &[]);
-    assert!(code == Some(0) && printed.contains("assumed that registers begin with 0"), "{printed}");
+    assert!(
+        code == Some(0) && printed.contains("assumed that registers begin with 0"),
+        "{printed}"
+    );
     let (code, printed) = command(&seven, &[]);
-    assert!(code == Some(2) && printed.contains("--initial VALUE") && printed.contains("line 2"), "{printed}");
+    assert!(
+        code == Some(2) && printed.contains("--initial VALUE") && printed.contains("line 2"),
+        "{printed}"
+    );
     assert_eq!(command(&seven, &["--initial", "7"]), (Some(0), String::new()));
     assert_eq!(command(&zero, &["--initial", "nil"]).0, Some(1));
     assert_eq!(command(calls("acquire nil"), &["--initial", "0"]).0, Some(3));
@@ -115,7 +147,10 @@ fn an_incomplete_history_of_either_format_is_unknown_and_names_the_line() {
     let own = corpus("names/good-1.ndjson");
     let result = result_of(&own[..own.len() - 9]);
     let last_line = format!("line {}: ", own.lines().count());
-    assert!(matches!(&result, CheckResult::Unknown(why) if why.starts_with(&last_line)), "{result:?}");
+    assert!(
+        matches!(&result, CheckResult::Unknown(why) if why.starts_with(&last_line)),
+        "{result:?}"
+    );
 
     let (code, printed) = command(calls("write 1; add 1"), &[]);
     assert!(code == Some(2) && printed.starts_with("file: line 3: "), "{printed}");
@@ -126,7 +161,8 @@ fn the_requested_model_must_fit_the_file() {
     let text = calls("cas [nil 2]");
     let passes = |model| {
         let history = read_history(&text, Some(model));
-        history.is_ok_and(|history| history.check(None, &Budget::unlimited()).result.is_linearizable())
+        history
+            .is_ok_and(|history| history.check(None, &Budget::unlimited()).result.is_linearizable())
     };
     assert_eq!(
         HistoryModel::ALL.into_iter().filter(|model| passes(*model)).collect::<Vec<_>>(),
@@ -146,7 +182,10 @@ fn a_file_that_is_no_history_is_an_error_with_advice() {
     ];
     for (bytes, advice) in cases {
         let (code, printed) = command(bytes, &[]);
-        assert!(code == Some(3) && printed.contains(advice) && printed.lines().count() == 1, "{printed}");
+        assert!(
+            code == Some(3) && printed.contains(advice) && printed.lines().count() == 1,
+            "{printed}"
+        );
     }
 }
 
@@ -173,10 +212,27 @@ fn a_search_over_large_states_stops_before_the_memory_is_full() {
 
 #[test]
 fn no_damaged_file_causes_a_panic() {
-    let others = ["names/bad-1.ndjson", "groups/good-1.ndjson", "kv/bad-1.txt", "multi-register/bad-1.edn"];
+    let others =
+        ["names/bad-1.ndjson", "groups/good-1.ndjson", "kv/bad-1.txt", "multi-register/bad-1.edn"];
     let texts: Vec<String> = FORMS.map(form).into_iter().chain(others.map(corpus)).collect();
-    let pieces =
-        ["#", "#_", "#<", "\\", "\\u", "\"", "[", "]", "{", "}", "\n", "\t", ":", "é", "nil", "18446744073709551615"];
+    let pieces = [
+        "#",
+        "#_",
+        "#<",
+        "\\",
+        "\\u",
+        "\"",
+        "[",
+        "]",
+        "{",
+        "}",
+        "\n",
+        "\t",
+        ":",
+        "é",
+        "nil",
+        "18446744073709551615",
+    ];
     let mut seen = Vec::new();
     for seed in 0..4_000 {
         let mut rng = SeededRng::new(seed);
@@ -196,5 +252,8 @@ fn no_damaged_file_causes_a_panic() {
             seen.push(ResultKind::of(&history.check(None, &Budget::steps(100_000)).result));
         }
     }
-    assert!([GOOD, BAD, UNKNOWN].iter().all(|kind| seen.contains(kind)), "the damage never reached the checker");
+    assert!(
+        [GOOD, BAD, UNKNOWN].iter().all(|kind| seen.contains(kind)),
+        "the damage never reached the checker"
+    );
 }

@@ -6,7 +6,9 @@ use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::{EndResult, EventKind, FaultState, KeepAliveResult, Operation};
 
 use crate::analysis::{ap, cp, verdict};
-use crate::history_builder::{Log, alive, claim, create_lease, join, keep_alive, members, register, taken, whereis};
+use crate::history_builder::{
+    Log, alive, claim, create_lease, join, keep_alive, members, register, taken, whereis,
+};
 
 /// Lets `a` hold `x` under a lease of 1,000 ms. Its last keep-alive is at 500 ms, so it can run out
 /// at 1,500 ms.
@@ -33,7 +35,11 @@ fn a_name_granted_to_another_before_the_lease_was_due_ended_too_early() {
     assert_eq!(verdict(&found, "linearizable-names"), Holds);
     let found = cp(followed(1_200.0));
     assert_eq!(verdict(&found, "no-early-expiry"), Violated);
-    assert_eq!(verdict(&found, "linearizable-names"), Violated, "no machine ends a lease before its time");
+    assert_eq!(
+        verdict(&found, "linearizable-names"),
+        Violated,
+        "no machine ends a lease before its time"
+    );
     assert_eq!(verdict(&found, "one-certain-owner"), Violated);
     assert_eq!(verdict(&found, "one-owner"), Violated);
 }
@@ -120,9 +126,25 @@ fn members_end_with_their_lease_and_not_before() {
     let history = |at, seen: &[&str]| {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
-        let Operation::Join { group, member, result, .. } = join("g", "a", "1") else { unreachable!() };
-        log.ok(0, 1, Whole, 10.0, 15.0, Operation::Join { group, member, lease: Some("a".to_owned()), result });
-        log.ok(1, 2, Whole, at, at + 5.0, members("g", seen, Some(if seen.is_empty() { 2 } else { 1 })));
+        let Operation::Join { group, member, result, .. } = join("g", "a", "1") else {
+            unreachable!()
+        };
+        log.ok(
+            0,
+            1,
+            Whole,
+            10.0,
+            15.0,
+            Operation::Join { group, member, lease: Some("a".to_owned()), result },
+        );
+        log.ok(
+            1,
+            2,
+            Whole,
+            at,
+            at + 5.0,
+            members("g", seen, Some(if seen.is_empty() { 2 } else { 1 })),
+        );
         log
     };
     assert_eq!(verdict(&cp(history(500.0, &["a"])), "linearizable-groups"), Holds);
@@ -163,7 +185,10 @@ fn an_entry_ends_with_the_silence_of_its_server_and_does_not_wait_for_its_return
             verdict(&ap(log), "no-late-expiry")
         };
         assert_eq!(history(2_900.0, &[("x", "a", "1")]), Unknown, "the timer may still count");
-        assert_eq!([history(4_500.0, &[("x", "a", "1")]), history(4_500.0, &[])], [Violated, Holds]);
+        assert_eq!(
+            [history(4_500.0, &[("x", "a", "1")]), history(4_500.0, &[])],
+            [Violated, Holds]
+        );
     }
 }
 

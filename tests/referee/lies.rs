@@ -66,15 +66,25 @@ struct LyingRun {
 
 impl LyingRun {
     /// Runs three nodes of one mode, each behind a proxy that tells these lies.
-    async fn record(name: &str, systems: &'static [&'static str], faults: &'static str, lies: &[Lie]) -> Self {
+    async fn record(
+        name: &str,
+        systems: &'static [&'static str],
+        faults: &'static str,
+        lies: &[Lie],
+    ) -> Self {
         let seconds = if faults == "none" { 8 } else { 12 };
-        let short = Self::of(name, Run { systems, nodes: 3, seconds, faults, seed: 26 }, lies).await;
+        let short =
+            Self::of(name, Run { systems, nodes: 3, seconds, faults, seed: 26 }, lies).await;
         if lies.iter().all(|lie| !short.lied_and_named(lie).0.is_empty()) {
             return short;
         }
         // On a busy machine there may be so few calls that some lie has no occasion.
-        Self::of(&format!("{name}-longer"), Run { systems, nodes: 3, seconds: 3 * seconds, faults, seed: 26 }, lies)
-            .await
+        Self::of(
+            &format!("{name}-longer"),
+            Run { systems, nodes: 3, seconds: 3 * seconds, faults, seed: 26 },
+            lies,
+        )
+        .await
     }
 
     async fn of(name: &str, run: Run, lies: &[Lie]) -> Self {
@@ -86,23 +96,32 @@ impl LyingRun {
         let (_keep, stop) = watch::channel(false);
         let set = compare(comparison, stop, &|_, _| {}).await.unwrap();
         let found = tokio::task::spawn_blocking(|| judge(set)).await.unwrap().findings.remove(0);
-        let log = |node| fs::read_to_string(out.join(system).join(format!("node-{node}.log"))).unwrap();
+        let log =
+            |node| fs::read_to_string(out.join(system).join(format!("node-{node}.log"))).unwrap();
         Self { found, logs: (1..=3).map(log).collect() }
     }
 
     /// Returns the keys that this lie was about, and those of them that its promise names.
     fn lied_and_named(&self, Lie(name, _, id): &Lie) -> (BTreeSet<&str>, BTreeSet<&str>) {
         let prefix = format!("lied: {name} ");
-        let lied = self.logs.lines().filter_map(|line| line.strip_prefix(&prefix)).collect::<BTreeSet<_>>();
-        let promises = self.found.promises.iter().filter(|promise| promise.id == *id && promise.counts());
-        let named = promises.flat_map(|promise| promise.keys()).filter(|key| lied.contains(key)).collect();
+        let lied = self
+            .logs
+            .lines()
+            .filter_map(|line| line.strip_prefix(&prefix))
+            .collect::<BTreeSet<_>>();
+        let promises =
+            self.found.promises.iter().filter(|promise| promise.id == *id && promise.counts());
+        let named =
+            promises.flat_map(|promise| promise.keys()).filter(|key| lied.contains(key)).collect();
         (lied, named)
     }
 
     fn assert_convicted(&self, lies: &[Lie]) {
         let passed = lies.iter().filter_map(|lie| {
             let (lied, named) = self.lied_and_named(lie);
-            named.is_empty().then(|| format!("{} was about {lied:?}, and {} names none of them", lie.0, lie.2))
+            named
+                .is_empty()
+                .then(|| format!("{} was about {lied:?}, and {} names none of them", lie.0, lie.2))
         });
         let passed = passed.collect::<Vec<_>>();
         assert!(passed.is_empty(), "{}\n{}", shown(&self.found), passed.join("\n"));
@@ -112,24 +131,40 @@ impl LyingRun {
 
 /// Makes the directory of a run: a temporary one, unless the runs are to be kept.
 fn out_dir(temporary: &Path, name: &str) -> PathBuf {
-    let out = std::env::var_os("QUORATE_LIES_OUT").map_or_else(|| temporary.to_owned(), PathBuf::from).join(name);
-    assert!(!out.exists(), "{} exists already: remove it, or choose another QUORATE_LIES_OUT", out.display());
+    let out = std::env::var_os("QUORATE_LIES_OUT")
+        .map_or_else(|| temporary.to_owned(), PathBuf::from)
+        .join(name);
+    assert!(
+        !out.exists(),
+        "{} exists already: remove it, or choose another QUORATE_LIES_OUT",
+        out.display()
+    );
     fs::create_dir_all(&out).unwrap();
     out
 }
 
 /// Writes a program that the referee can start in place of `quorate`.
 fn write_starter(dir: &Path, lies: &[Lie]) -> PathBuf {
-    let lies = lies.iter().map(|Lie(name, keys, _)| format!("{name}={keys}")).collect::<Vec<_>>().join(",");
+    let lies = lies
+        .iter()
+        .map(|Lie(name, keys, _)| format!("{name}={keys}"))
+        .collect::<Vec<_>>()
+        .join(",");
     let proxy = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/referee/lying_node.py");
     let path = dir.join("lying-node");
     let quorate = env!("CARGO_BIN_EXE_quorate");
-    fs::write(&path, format!("#!/bin/sh\nexec python3 '{proxy}' '{quorate}' '{lies}' \"$@\"\n")).unwrap();
+    fs::write(&path, format!("#!/bin/sh\nexec python3 '{proxy}' '{quorate}' '{lies}' \"$@\"\n"))
+        .unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     path
 }
 
-async fn convicts(name: &str, systems: &'static [&'static str], faults: &'static str, lies: &[Lie]) {
+async fn convicts(
+    name: &str,
+    systems: &'static [&'static str],
+    faults: &'static str,
+    lies: &[Lie],
+) {
     LyingRun::record(name, systems, faults, lies).await.assert_convicted(lies);
 }
 
@@ -174,7 +209,8 @@ async fn cp_that_reports_no_end_to_watchers_is_convicted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn ap_that_reports_no_name_to_watchers_is_convicted() {
-    convicts("no-names", &["ap"], "none", &[Lie("WatchSilent", "(job|lock)-[0-9]+", "watch-view")]).await;
+    convicts("no-names", &["ap"], "none", &[Lie("WatchSilent", "(job|lock)-[0-9]+", "watch-view")])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,7 +253,13 @@ async fn nearly_all_names_that_ap_deletes_silently_are_found() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 12 s"]
 async fn ap_that_hides_a_conflict_record_is_convicted() {
-    convicts("conflicts", &["ap"], "halves", &[Lie("ConflictHidden", "scheduler", "one-record-per-loser")]).await;
+    convicts(
+        "conflicts",
+        &["ap"],
+        "halves",
+        &[Lie("ConflictHidden", "scheduler", "one-record-per-loser")],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -237,7 +279,18 @@ fn honest_nodes_on_a_machine_that_stalls_are_not_convicted() {
     let _turn = TURN.blocking_lock();
     let dir = temporary();
     let mut referee = Command::new(env!("CARGO_BIN_EXE_quorate"))
-        .args(["compare", "--nodes", "3", "--faults", "none", "--seconds-per-system", "12", "--seed", "26", "--out"])
+        .args([
+            "compare",
+            "--nodes",
+            "3",
+            "--faults",
+            "none",
+            "--seconds-per-system",
+            "12",
+            "--seed",
+            "26",
+            "--out",
+        ])
         .arg(out_dir(dir.path(), "stalls"))
         .process_group(0)
         .stdout(Stdio::piped())

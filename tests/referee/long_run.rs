@@ -3,13 +3,24 @@
 use std::collections::HashMap;
 
 use quorate_referee::{
-    ChangeKind, Conflict, FinishedRun, HistoryEvent, Operation, Process, WatchedChange, WatcherEvent,
+    ChangeKind, Conflict, FinishedRun, HistoryEvent, Operation, Process, WatchedChange,
+    WatcherEvent,
 };
 use serde_json::Value;
 
 /// Beginnings of the workload's names, groups and leases.
-const KEYS: [&str; 10] =
-    ["job-", "lock-", "room-", "holder-", "kept-", "session-", "scheduler", "mailer", "cleaner", "indexer"];
+const KEYS: [&str; 10] = [
+    "job-",
+    "lock-",
+    "room-",
+    "holder-",
+    "kept-",
+    "session-",
+    "scheduler",
+    "mailer",
+    "cleaner",
+    "indexer",
+];
 /// More tokens and revisions than one round has.
 const REVISIONS: u64 = 10_000;
 
@@ -22,9 +33,11 @@ pub fn repeat(run: &mut FinishedRun, times: u64) {
         Operation::View(_) => event.end_of.unwrap_or(event.index).is_multiple_of(5),
         _ => true,
     };
-    let once: Vec<HistoryEvent> = std::mem::take(&mut run.events).into_iter().filter(is_kept).collect();
+    let once: Vec<HistoryEvent> =
+        std::mem::take(&mut run.events).into_iter().filter(is_kept).collect();
     let length = once.iter().map(|event| event.time).max().unwrap_or(0) + 1_000_000;
-    let places: HashMap<u64, u64> = once.iter().zip(0..).map(|(event, at)| (event.index, at)).collect();
+    let places: HashMap<u64, u64> =
+        once.iter().zip(0..).map(|(event, at)| (event.index, at)).collect();
     let mut left = Vec::<WatchedChange>::new();
     let mut recorded = Vec::<Conflict>::new();
     for round in 0..times {
@@ -48,13 +61,21 @@ pub fn repeat(run: &mut FinishedRun, times: u64) {
                 Operation::View(view) if event.end_of.is_some() => {
                     for WatchedChange { key, owner, token, of_group, .. } in &left {
                         match of_group {
-                            true => drop(view.groups.entry(key.clone()).or_default().insert(owner.clone())),
-                            false => drop(view.names.insert(key.clone(), (owner.clone(), token.clone()))),
+                            true => drop(
+                                view.groups.entry(key.clone()).or_default().insert(owner.clone()),
+                            ),
+                            false => {
+                                view.names.insert(key.clone(), (owner.clone(), token.clone()));
+                            }
                         }
                     }
                 }
-                Operation::Watched(WatcherEvent::Begun { prefix: Some(_), .. }) => with_prefix.push(event.process),
-                Operation::Watched(WatcherEvent::State { entries, .. }) if !with_prefix.contains(&event.process) => {
+                Operation::Watched(WatcherEvent::Begun { prefix: Some(_), .. }) => {
+                    with_prefix.push(event.process)
+                }
+                Operation::Watched(WatcherEvent::State { entries, .. })
+                    if !with_prefix.contains(&event.process) =>
+                {
                     entries.extend_from_slice(&left);
                 }
                 Operation::Conflicts { records } => {
@@ -86,8 +107,12 @@ fn grants_left(events: &[HistoryEvent]) -> Vec<WatchedChange> {
     }
     let last = last.expect("the run has a view");
     let names = last.names.iter().map(|(name, (owner, _))| (name, owner));
-    let members = last.groups.iter().flat_map(|(group, members)| members.iter().map(move |member| (group, member)));
-    let unleased = names.chain(members).map(|entry| granted[&entry]).filter(|grant| grant.lease.is_none());
+    let members = last
+        .groups
+        .iter()
+        .flat_map(|(group, members)| members.iter().map(move |member| (group, member)));
+    let unleased =
+        names.chain(members).map(|entry| granted[&entry]).filter(|grant| grant.lease.is_none());
     unleased.cloned().collect()
 }
 
@@ -118,7 +143,9 @@ fn rename(text: String, round: u64) -> String {
     if KEYS.iter().any(|key| text.starts_with(key)) {
         return format!("{round}/{text}");
     }
-    let counted = text.rsplit_once('.').and_then(|(node, count)| Some((node, u64::from_str_radix(count, 16).ok()?)));
+    let counted = text
+        .rsplit_once('.')
+        .and_then(|(node, count)| Some((node, u64::from_str_radix(count, 16).ok()?)));
     match (text.parse::<u64>(), counted) {
         (Ok(revision), _) => (revision + round * REVISIONS).to_string(),
         (_, Some((node, count))) => format!("{node}.{:x}", count + round * REVISIONS),

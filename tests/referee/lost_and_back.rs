@@ -3,11 +3,14 @@
 use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
-use quorate_referee::{Abilities, EndResult, EventKind, Findings, FinishedRun, Operation, Promises, analyse};
+use quorate_referee::{
+    Abilities, EndResult, EventKind, Findings, FinishedRun, Operation, Promises, analyse,
+};
 
 use crate::analysis::{all_show, ap, cp, verdict, violations};
 use crate::history_builder::{
-    AP, CP, Log, alive, between, claim, create_lease, join, leave, members, register, unregister, whereis,
+    AP, CP, Log, alive, between, claim, create_lease, join, leave, members, register, unregister,
+    whereis,
 };
 
 #[test]
@@ -20,7 +23,11 @@ fn an_acknowledged_name_that_is_gone_at_the_end_is_lost() {
         all_show(&mut log, 5_000.0, last);
         log
     };
-    assert_eq!(verdict(&cp(history(&[("x", "a", "1")])), "nothing-lost"), Holds, "y may have been ended");
+    assert_eq!(
+        verdict(&cp(history(&[("x", "a", "1")])), "nothing-lost"),
+        Holds,
+        "y may have been ended"
+    );
     for promises in [CP, AP] {
         let found = analyse(&history(&[]).run("either", promises));
         assert_eq!(verdict(&found, "nothing-lost"), Violated);
@@ -80,7 +87,11 @@ fn a_name_that_was_ended_and_is_there_at_the_end_has_come_back() {
         log
     };
     assert_eq!(verdict(&ap(history(&[])), "nothing-resurrected"), Holds);
-    assert_eq!(verdict(&ap(history(&[("x", "a", "2.1.0.9")])), "nothing-resurrected"), Holds, "another grant");
+    assert_eq!(
+        verdict(&ap(history(&[("x", "a", "2.1.0.9")])), "nothing-resurrected"),
+        Holds,
+        "another grant"
+    );
     assert_eq!(verdict(&ap(history(&[("x", "a", "1.1.0.1")])), "nothing-resurrected"), Violated);
 }
 
@@ -142,7 +153,11 @@ fn the_token_of_an_ended_grant_does_not_end_a_later_grant() {
     };
     for judge in [ap, cp] {
         assert_ne!(verdict(&judge(history(true)), "nothing-resurrected"), Violated);
-        assert_eq!(verdict(&judge(history(false)), "nothing-resurrected"), Violated, "it ended all that stood");
+        assert_eq!(
+            verdict(&judge(history(false)), "nothing-resurrected"),
+            Violated,
+            "it ended all that stood"
+        );
     }
 }
 
@@ -161,13 +176,23 @@ fn a_name_that_its_own_server_showed_without_a_break_has_not_come_back() {
         log.cut(1_000.0, 3_000.0);
         log.ok(0, 3, Whole, 4_000.0, 4_001.0, register("x", "a", "1.1.0.1"));
         let token = Some("1.1.0.1".to_owned());
-        log.ok(1, 1, Whole, 5_000.0, 5_001.0, Operation::Unregister { name: "x".into(), token, result: Some(result) });
+        log.ok(
+            1,
+            1,
+            Whole,
+            5_000.0,
+            5_001.0,
+            Operation::Unregister { name: "x".into(), token, result: Some(result) },
+        );
         for at in [6_000.0, 12_000.0, 18_000.0] {
             (1..=5).for_each(|node| log.view(node, at, if node < 3 { &[] } else { X }));
         }
         let found = erlang(log);
         assert_eq!(violations(&found, "nothing-resurrected"), [""; 0]);
-        assert_eq!([verdict(&found, "nothing-lost"), verdict(&found, "agreement")], [Holds, Violated]);
+        assert_eq!(
+            [verdict(&found, "nothing-lost"), verdict(&found, "agreement")],
+            [Holds, Violated]
+        );
     }
 }
 
@@ -178,8 +203,8 @@ fn a_name_that_a_server_ended_in_a_cut_and_has_again_after_it_has_come_back() {
     log.cut(1_000.0, 3_000.0);
     log.ok(1, 3, Majority, 1_100.0, 1_101.0, unregister("x", "1.1.0.1"));
     all_show(&mut log, 4_000.0, X);
-    let text = "x: the grant of a (token 1.1.0.1) had ended: server 3 answered “unregister x with token 1.1.0.1: ended” \
-                at 1.101 s, yet server 3 showed a (token 1.1.0.1) at 4.004 s";
+    let text = "x: the grant of a (token 1.1.0.1) had ended: server 3 answered “unregister x with \
+        token 1.1.0.1: ended” at 1.101 s, yet server 3 showed a (token 1.1.0.1) at 4.004 s";
     assert_eq!(violations(&erlang(log), "nothing-resurrected"), [text]);
 }
 
@@ -206,7 +231,9 @@ fn only_the_other_side_of_a_cut_may_hide_a_name_whose_lease_is_kept_alive() {
         log.ok(0, 1, Whole, 10.0, 15.0, claim("x", "a", "1.1.0.1"));
         all_show(&mut log, 100.0, X);
         log.cut(400.0, 5_000.0);
-        (1..12).map(|nth| f64::from(nth) * 500.0).for_each(|at| log.ok(0, 1, Minority, at, at + 1.0, alive("a")));
+        (1..12)
+            .map(|nth| f64::from(nth) * 500.0)
+            .for_each(|at| log.ok(0, 1, Minority, at, at + 1.0, alive("a")));
         log.ok(1, node, Whole, 3_100.0, 3_101.0, whereis("x", None));
         assert_eq!(verdict(&ap(log), "nothing-lost"), expected);
     }
@@ -220,10 +247,16 @@ fn a_loss_is_reported_in_one_sentence_with_its_calls() {
     log.ok(0, 1, Whole, 20.0, 25.0, unregister("x", "1.1.0.1"));
     all_show(&mut log, 100.0, &[]);
     let found = ap(log);
-    let [violation] = &found.promise("nothing-lost").unwrap().violations[..] else { panic!("{:?}", found.promises) };
-    let text = "server 1 answered “register x for a: granted, token 1.1.0.1” at 0.005 s, yet server 1 answered \
-                “whereis x: nobody” at 0.015 s, when nothing can have ended the grant of a (token 1.1.0.1)";
-    assert_eq!((violation.text.as_str(), &violation.calls[..], violation.culprit), (text, &[0, 1][..], Some(1)));
+    let [violation] = &found.promise("nothing-lost").unwrap().violations[..] else {
+        panic!("{:?}", found.promises)
+    };
+    let text = "server 1 answered “register x for a: granted, token 1.1.0.1” at 0.005 s, yet \
+        server 1 answered “whereis x: nobody” at 0.015 s, when nothing can have ended the grant of \
+        a (token 1.1.0.1)";
+    assert_eq!(
+        (violation.text.as_str(), &violation.calls[..], violation.culprit),
+        (text, &[0, 1][..], Some(1))
+    );
 }
 
 #[test]
@@ -234,7 +267,14 @@ fn an_end_can_pass_two_cuts_that_overlap_by_waiting_at_a_third_node() {
         all_show(&mut log, 500.0, &[("x", "a", "1")]);
         log.fault("flap", 1_000.0, 3_000.0, between(&[2], &[1, 3, 4, 5]), Vec::new(), Installed);
         log.ok(0, 1, Majority, 1_500.0, 1_505.0, unregister("x", "1"));
-        log.fault("flap", second_cut_from, 6_000.0, between(&[1], &[2, 3, 4, 5]), Vec::new(), Installed);
+        log.fault(
+            "flap",
+            second_cut_from,
+            6_000.0,
+            between(&[1], &[2, 3, 4, 5]),
+            Vec::new(),
+            Installed,
+        );
         log.view(2, 4_000.0, &[]);
         assert_eq!(verdict(&ap(log), "nothing-lost"), expected);
     }
@@ -242,13 +282,22 @@ fn an_end_can_pass_two_cuts_that_overlap_by_waiting_at_a_third_node() {
 
 #[test]
 fn a_member_that_may_have_joined_again_is_no_stale_read() {
-    for (again, expected) in [(None, Violated), (Some(EventKind::Ok), Holds), (Some(EventKind::Info), Holds)] {
+    for (again, expected) in
+        [(None, Violated), (Some(EventKind::Ok), Holds), (Some(EventKind::Info), Holds)]
+    {
         let mut log = Log::default();
         // Without tokens, two memberships look alike.
         log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", ""));
         let group = "g".to_owned();
         let member = "a".to_owned();
-        log.ok(0, 1, Whole, 10.0, 15.0, Operation::Leave { group, member, token: None, result: Some(EndResult::Now) });
+        log.ok(
+            0,
+            1,
+            Whole,
+            10.0,
+            15.0,
+            Operation::Leave { group, member, token: None, result: Some(EndResult::Now) },
+        );
         log.ok(0, 1, Whole, 20.0, 40.0, members("g", &["a"], None));
         if let Some(outcome) = again {
             log.call(1, 1, Whole, 25.0, join("g", "a", ""), Some((30.0, outcome)));
@@ -269,6 +318,9 @@ fn a_name_that_cannot_be_read_at_the_end_leaves_the_run_in_doubt() {
             log.ok(0, 1, Whole, 3_000.0, 3_001.0, whereis("x", Some(("a", "1"))));
         }
         let doubts = cp(log).doubts;
-        assert_eq!(doubts.contains(&"1 key could not be read at the end, such as x".to_owned()), !is_read_at_last);
+        assert_eq!(
+            doubts.contains(&"1 key could not be read at the end, such as x".to_owned()),
+            !is_read_at_last
+        );
     }
 }

@@ -36,11 +36,14 @@ fn again_inside(test: &str) {
 fn a_link_passes_nothing_in_the_one_direction_in_which_it_is_cut() {
     if std::env::var_os(INSIDE).is_none() {
         if possible() {
-            again_inside("namespaces::a_link_passes_nothing_in_the_one_direction_in_which_it_is_cut");
+            again_inside(
+                "namespaces::a_link_passes_nothing_in_the_one_direction_in_which_it_is_cut",
+            );
         }
         return;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let net = Network::new(3).unwrap();
         let reached = async |node| {
@@ -61,7 +64,18 @@ fn a_link_passes_nothing_in_the_one_direction_in_which_it_is_cut() {
 
 fn compare(out: &Path, systems: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    let args = ["compare", "--net", "netns", "--nodes", "3", "--seconds-per-system", "10", "--seed", "3", "--systems"];
+    let args = [
+        "compare",
+        "--net",
+        "netns",
+        "--nodes",
+        "3",
+        "--seconds-per-system",
+        "10",
+        "--seed",
+        "3",
+        "--systems",
+    ];
     command.args(args).arg(systems).arg("--out").arg(out);
     command
 }
@@ -100,7 +114,9 @@ fn numbers(value: &serde_json::Value, key: &str) -> Vec<f64> {
             let own = fields.get(key).and_then(serde_json::Value::as_f64);
             own.into_iter().chain(fields.values().flat_map(|field| numbers(field, key))).collect()
         }
-        serde_json::Value::Array(items) => items.iter().flat_map(|item| numbers(item, key)).collect(),
+        serde_json::Value::Array(items) => {
+            items.iter().flat_map(|item| numbers(item, key)).collect()
+        }
         _ => Vec::new(),
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_referee::internals::ANSWER_DROPPED;
 use quorate_referee::{
-    ActionName, Comparison, Entrant, EventKind, FaultPlan, FaultState, HistoryEvent, Operation, Process, Side, Verdict,
-    compare, judge,
+    ActionName, Comparison, Entrant, EventKind, FaultPlan, FaultState, HistoryEvent, Operation,
+    Process, Side, Verdict, compare, judge,
 };
 use test_support::temporary;
 use tokio::sync::watch;
@@ -38,17 +38,20 @@ async fn a_core_that_keeps_serving_passes_and_one_that_stalls_is_convicted() {
 #[tokio::test(start_paused = true)]
 async fn lost_answers_leave_calls_open_and_are_not_violations() {
     let recorded = run_on(&FakeSystem::default(), "drop-response", 8, 3).await.unwrap();
-    let lost = recorded.events.iter().filter(|event| event.error.as_deref() == Some(ANSWER_DROPPED));
+    let lost =
+        recorded.events.iter().filter(|event| event.error.as_deref() == Some(ANSWER_DROPPED));
     let lost = lost.collect::<Vec<&HistoryEvent>>();
-    let kinds =
-        lost.iter().map(|event| (event.operation.is_read(), event.kind == EventKind::Info)).collect::<BTreeSet<_>>();
+    let kinds = lost
+        .iter()
+        .map(|event| (event.operation.is_read(), event.kind == EventKind::Info))
+        .collect::<BTreeSet<_>>();
     assert_eq!(
         kinds,
         BTreeSet::from([(true, false), (false, true)]),
         "a lost read had no effect, a lost write may have"
     );
-    let share =
-        lost.len() as f64 / recorded.events.iter().filter(|event| event.side == Some(Side::Majority)).count() as f64;
+    let share = lost.len() as f64
+        / recorded.events.iter().filter(|event| event.side == Some(Side::Majority)).count() as f64;
     assert!((0.02..0.25).contains(&share), "{share}");
     let found = judged(FakeSystem::default(), "drop-response", 8).await;
     assert_eq!(found.verdict, Verdict::Holds, "{}", shown(&found));
@@ -67,15 +70,20 @@ async fn overlapping_faults_are_each_started_and_fully_healed() {
             (FaultState::Installed, false) => assert!(open.remove(&fault.id), "{fault:?}"),
             // Faults that this registry does not support.
             (FaultState::Skipped, _) => {
-                assert!([ActionName::Lose, ActionName::Replace].contains(&fault.action), "{fault:?}")
+                assert!(
+                    [ActionName::Lose, ActionName::Replace].contains(&fault.action),
+                    "{fault:?}"
+                )
             }
             (FaultState::Indeterminate, _) => assert_eq!(fault.detail, "under way"),
         }
         most = most.max(open.len());
     }
     assert!(open.is_empty() && most >= 3, "{most} at once, {open:?} left");
-    let last =
-        recorded.events.iter().rfind(|event| matches!(event.process, Process::Client(_)) && event.side.is_some());
+    let last = recorded
+        .events
+        .iter()
+        .rfind(|event| matches!(event.process, Process::Client(_)) && event.side.is_some());
     assert_eq!(last.unwrap().side, Some(Side::Whole));
 }
 
@@ -85,7 +93,9 @@ async fn a_second_system_gets_the_same_overlapping_and_lasting_faults() {
     let (_keep, stop) = watch::channel(false);
     let plan = first.schedule.clone().into();
     let settings = quorate_referee::Settings::default();
-    let second = quorate_referee::run(&FakeSystem::default(), &plan, 5, settings, stop, &|_| {}).await.unwrap();
+    let second = quorate_referee::run(&FakeSystem::default(), &plan, 5, settings, stop, &|_| {})
+        .await
+        .unwrap();
     assert_eq!(first.schedule, second.schedule);
     assert_eq!(first.header.schedule, second.header.schedule);
 }

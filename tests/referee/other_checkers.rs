@@ -69,7 +69,12 @@ fn exporting_a_name_as_a_register_adds_no_violation_and_keeps_most() {
             assert_eq!(history.register, ResultKind::Linearizable, "seed {seed}:\n{}", history.log);
         }
         if history.register == ResultKind::Linearizable {
-            assert_eq!(history.register_in_edn, ResultKind::Linearizable, "seed {seed}:\n{}", history.edn);
+            assert_eq!(
+                history.register_in_edn,
+                ResultKind::Linearizable,
+                "seed {seed}:\n{}",
+                history.edn
+            );
         }
         broken += usize::from(history.name == ResultKind::NotLinearizable);
         seen += usize::from(history.register == ResultKind::NotLinearizable);
@@ -108,7 +113,8 @@ fn the_command_writes_one_file_per_name_that_check_can_read() {
     let calls = name_history(0, 12, false).into_iter().map(|call| call.call).collect::<Vec<_>>();
     let history = dir.path().join("history.ndjson");
     fs::write(&history, history_writers::names_ndjson(&calls)).unwrap();
-    let quorate = |args: &[&str]| Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).output().unwrap();
+    let quorate =
+        |args: &[&str]| Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).output().unwrap();
     for (form, ending) in [("edn", "edn"), ("log", "log")] {
         let out = dir.path().join(form);
         let history = history.to_str().unwrap();
@@ -122,7 +128,8 @@ fn the_command_writes_one_file_per_name_that_check_can_read() {
         assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
     }
     fs::write(&history, "no history\n").unwrap();
-    let refused = quorate(&["export", history.to_str().unwrap(), "--out", dir.path().to_str().unwrap()]);
+    let refused =
+        quorate(&["export", history.to_str().unwrap(), "--out", dir.path().to_str().unwrap()]);
     let printed = String::from_utf8(refused.stderr).unwrap();
     assert_eq!((refused.status.code(), printed.lines().count()), (Some(3), 1), "{printed}");
 }
@@ -157,8 +164,13 @@ fn porcupine_gives_the_same_verdicts() {
     for (history, judged) in histories.iter().zip(&judged) {
         assert_eq!(history.register.to_string(), judged.verdict, "{}", history.log);
     }
-    println!("porcupine searched for {:?}", judged.iter().map(|judged| judged.took).sum::<std::time::Duration>());
-    both_verdicts_are_there(&judged.iter().map(|judged| judged.verdict.as_str()).collect::<Vec<_>>());
+    println!(
+        "porcupine searched for {:?}",
+        judged.iter().map(|judged| judged.took).sum::<std::time::Duration>()
+    );
+    both_verdicts_are_there(
+        &judged.iter().map(|judged| judged.verdict.as_str()).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
@@ -182,24 +194,35 @@ fn knossos_gives_the_same_verdicts() {
     let jars = jars.map(|jar| PathBuf::from(format!("/usr/share/java/{jar}.jar")));
     if let Some(missing) = jars.iter().find(|jar| !jar.exists()) {
         return skipped(&format!(
-            "{} is missing: apt-get install clojure libpotemkin-clojure libslingshot-clojure libtools-logging-clojure \
-             libmath-combinatorics-clojure libdata-priority-map-clojure",
+            "{} is missing: apt-get install clojure libpotemkin-clojure libslingshot-clojure \
+             libtools-logging-clojure libmath-combinatorics-clojure libdata-priority-map-clojure",
             missing.display()
         ));
     }
     let dir = tempfile::tempdir().unwrap();
     let histories = many();
     let files = written(dir.path(), &histories, "edn", |history| &history.edn);
-    let path = std::env::join_paths([Path::new(&source).join("src")].into_iter().chain(jars)).unwrap();
+    let path =
+        std::env::join_paths([Path::new(&source).join("src")].into_iter().chain(jars)).unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/referee/knossos.clj");
-    let run = Command::new("java").arg("-cp").arg(path).args(["clojure.main", script]).args(&files).output().unwrap();
+    let run = Command::new("java")
+        .arg("-cp")
+        .arg(path)
+        .args(["clojure.main", script])
+        .args(&files)
+        .output()
+        .unwrap();
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
     let printed = String::from_utf8(run.stdout).unwrap();
     let verdicts: Vec<&str> = printed.lines().filter_map(|line| line.split('\t').nth(1)).collect();
     assert_eq!(verdicts.len(), histories.len());
     for (history, verdict) in histories.iter().zip(&verdicts) {
         // A history that Knossos did not finish shows nothing.
-        assert!(*verdict == "unknown" || *verdict == history.register_in_edn.to_string(), "{}", history.edn);
+        assert!(
+            *verdict == "unknown" || *verdict == history.register_in_edn.to_string(),
+            "{}",
+            history.edn
+        );
     }
     both_verdicts_are_there(&verdicts);
 }

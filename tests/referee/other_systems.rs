@@ -30,7 +30,17 @@ fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
 }
 
 fn through_halves(systems: &str, seconds: &str) -> Option<Value> {
-    let arguments = ["--nodes", "3", "--seed", "31", "--faults", "halves", "--net", "netns", "--seconds-per-system"];
+    let arguments = [
+        "--nodes",
+        "3",
+        "--seed",
+        "31",
+        "--faults",
+        "halves",
+        "--net",
+        "netns",
+        "--seconds-per-system",
+    ];
     report(systems, &[&arguments[..], &[seconds]].concat())
 }
 
@@ -55,7 +65,13 @@ fn etcd_is_linearizable_and_its_serializable_reads_are_stale() {
     let Some(report) = through_halves("etcd,etcd-stale", "16") else { return };
     let etcd = of(&report, "etcd");
     let stale = of(&report, "etcd-stale");
-    for promise in ["linearizable-names", "linearizable-groups", "linearizable-writes", "one-owner", "nothing-lost"] {
+    for promise in [
+        "linearizable-names",
+        "linearizable-groups",
+        "linearizable-writes",
+        "one-owner",
+        "nothing-lost",
+    ] {
         assert_eq!(verdict(etcd, promise), "holds", "{promise}: {}", etcd["promises"]);
     }
     assert_eq!(etcd["stale_reads"]["stale"], 0);
@@ -70,7 +86,13 @@ fn etcd_is_linearizable_and_its_serializable_reads_are_stale() {
 fn zookeepers_writes_are_linearizable() {
     let Some(report) = through_halves("zookeeper", "12") else { return };
     let found = of(&report, "zookeeper");
-    for promise in ["linearizable-writes", "one-owner", "nothing-lost", "nothing-resurrected", "minority-refuses"] {
+    for promise in [
+        "linearizable-writes",
+        "one-owner",
+        "nothing-lost",
+        "nothing-resurrected",
+        "minority-refuses",
+    ] {
         assert_eq!(verdict(found, promise), "holds", "{promise}: {}", found["promises"]);
     }
     assert!(fact(found, "program").starts_with("ZooKeeper 3."));
@@ -81,7 +103,13 @@ fn zookeepers_writes_are_linearizable() {
 fn consul_and_cp_behind_our_agent_are_linearizable_through_one_adapter() {
     let Some(report) = through_halves("consul,cp-agent", "24") else { return };
     for found in [of(&report, "consul"), of(&report, "cp-agent")] {
-        for promise in ["linearizable-names", "linearizable-groups", "one-owner", "nothing-lost", "minority-refuses"] {
+        for promise in [
+            "linearizable-names",
+            "linearizable-groups",
+            "one-owner",
+            "nothing-lost",
+            "minority-refuses",
+        ] {
             assert_eq!(verdict(found, promise), "holds", "{promise}: {}", found["promises"]);
         }
         assert!(fact(found, "its adapter adds").ends_with(" ms"));
@@ -126,15 +154,33 @@ fn one_database_is_linearizable_and_serves_whoever_reaches_it() {
 #[ignore = "long: other people's systems"]
 fn other_systems_recover_from_kills_and_pauses_with_their_data() {
     for system in ["etcd", "zookeeper", "consul", "cp-agent", "erlang-pg", "postgresql"] {
-        let arguments = ["--nodes", "3", "--seed", "32", "--faults", "kill,pause", "--seconds-per-system", "12"];
+        let arguments = [
+            "--nodes",
+            "3",
+            "--seed",
+            "32",
+            "--faults",
+            "kill,pause",
+            "--seconds-per-system",
+            "12",
+        ];
         let Some(report) = report(system, &arguments) else { continue };
         let found = of(&report, system);
         let faults = found["faults"].as_array().unwrap();
-        assert!(faults.iter().all(|fault| fault["state"] == "installed"), "{system}: {}", found["faults"]);
+        assert!(
+            faults.iter().all(|fault| fault["state"] == "installed"),
+            "{system}: {}",
+            found["faults"]
+        );
         assert_eq!(faults.len(), 2);
         if system != "erlang-pg" {
             assert_eq!(verdict(found, "nothing-lost"), "holds", "{system}: {}", found["promises"]);
-            assert_eq!(verdict(found, "linearizable-writes"), "holds", "{system}: {}", found["promises"]);
+            assert_eq!(
+                verdict(found, "linearizable-writes"),
+                "holds",
+                "{system}: {}",
+                found["promises"]
+            );
         }
     }
 }
@@ -142,18 +188,32 @@ fn other_systems_recover_from_kills_and_pauses_with_their_data() {
 #[test]
 #[ignore = "long: other people's systems"]
 fn etcd_and_postgresql_survive_disk_faults_and_only_postgresql_can_be_skewed() {
-    if let Some(why) = disk::missing().or(clock::library().is_none().then(|| clock::MISSING.to_owned())) {
+    if let Some(why) =
+        disk::missing().or(clock::library().is_none().then(|| clock::MISSING.to_owned()))
+    {
         return skipped(&why);
     }
     let faults = "power-cut,disk-full,skew";
-    let arguments = ["--nodes", "3", "--seed", "32", "--faults", faults, "--seconds-per-system", "30", "--rate", "50"];
+    let arguments = [
+        "--nodes",
+        "3",
+        "--seed",
+        "32",
+        "--faults",
+        faults,
+        "--seconds-per-system",
+        "30",
+        "--rate",
+        "50",
+    ];
     let Some(report) = report("etcd,postgresql", &arguments) else { return };
     for system in ["etcd", "postgresql"] {
         let found = of(&report, system);
         assert_eq!(verdict(found, "nothing-lost"), "holds", "{system}: {}", found["promises"]);
         for fault in found["faults"].as_array().unwrap() {
             // etcd is written in Go. It may load libfaketime, but never calls it.
-            let expected = if system == "etcd" && fault["kind"] == "skew" { "skipped" } else { "installed" };
+            let expected =
+                if system == "etcd" && fault["kind"] == "skew" { "skipped" } else { "installed" };
             assert_eq!(fault["state"], expected, "{system}: {fault}");
         }
     }
@@ -162,7 +222,9 @@ fn etcd_and_postgresql_survive_disk_faults_and_only_postgresql_can_be_skewed() {
 #[test]
 #[ignore = "long: other people's systems"]
 fn on_loopback_the_links_of_others_are_not_cut_and_the_report_says_so() {
-    let Some(report) = report("etcd", &["--nodes", "3", "--seconds-per-system", "8", "--faults", "halves"]) else {
+    let Some(report) =
+        report("etcd", &["--nodes", "3", "--seconds-per-system", "8", "--faults", "halves"])
+    else {
         return;
     };
     let found = of(&report, "etcd");
@@ -170,7 +232,11 @@ fn on_loopback_the_links_of_others_are_not_cut_and_the_report_says_so() {
         assert_eq!(fault["state"], "skipped");
         assert!(fault["detail"].as_str().unwrap().contains("needs --net netns"), "{fault}");
     }
-    assert!(found["doubts"][0].as_str().unwrap().contains("never installed"), "{}", found["doubts"]);
+    assert!(
+        found["doubts"][0].as_str().unwrap().contains("never installed"),
+        "{}",
+        found["doubts"]
+    );
 }
 
 #[test]
@@ -178,7 +244,9 @@ fn a_system_that_is_not_installed_is_skipped_with_the_line_that_installs_it() {
     let dir = temporary();
     let mut compare = Command::new(env!("CARGO_BIN_EXE_quorate"));
     // The program cannot be found.
-    compare.args(["compare", "--seconds-per-system", "8", "--systems", "etcd,erlang-global"]).env("PATH", dir.path());
+    compare
+        .args(["compare", "--seconds-per-system", "8", "--systems", "etcd,erlang-global"])
+        .env("PATH", dir.path());
     let done = compare.current_dir(dir.path()).output().unwrap();
     let shown = String::from_utf8_lossy(&done.stdout);
     let error = String::from_utf8_lossy(&done.stderr);

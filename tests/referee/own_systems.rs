@@ -27,8 +27,15 @@ impl Example {
             skipped("python3 is not installed");
             return None;
         }
-        let dir = tempfile::Builder::new().prefix("an example").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let copied = Command::new("cp").arg("-r").arg(format!("{ROOT}/examples/{name}/.")).arg(dir.path()).status();
+        let dir = tempfile::Builder::new()
+            .prefix("an example")
+            .tempdir_in(env!("CARGO_TARGET_TMPDIR"))
+            .unwrap();
+        let copied = Command::new("cp")
+            .arg("-r")
+            .arg(format!("{ROOT}/examples/{name}/."))
+            .arg(dir.path())
+            .status();
         assert!(copied.unwrap().success());
         Some(Self(dir))
     }
@@ -42,7 +49,17 @@ impl Example {
 
     fn command(&self, systems: &str, flags: &str) -> Command {
         let mut compare = Command::new(QUORATE);
-        compare.args(["compare", "--seed", "1", "--nodes", "3", "--out", "run", "--systems", systems]);
+        compare.args([
+            "compare",
+            "--seed",
+            "1",
+            "--nodes",
+            "3",
+            "--out",
+            "run",
+            "--systems",
+            systems,
+        ]);
         compare.args(flags.split_whitespace()).current_dir(self.0.path());
         compare
     }
@@ -56,13 +73,21 @@ impl Example {
         assert_eq!(done.status.code(), Some(code), "{printed}");
         self.wait_for_processes(|states| states.is_empty());
         let report = fs::read_to_string(self.0.path().join("run/report.json"));
-        (printed, report.map_or(Value::Null, |text| serde_json::from_str::<Value>(&text).unwrap()["systems"][0].take()))
+        (
+            printed,
+            report.map_or(Value::Null, |text| {
+                serde_json::from_str::<Value>(&text).unwrap()["systems"][0].take()
+            }),
+        )
     }
 
     #[track_caller]
     fn assert_error(&self, systems: &str, flags: &str, parts: &[&str]) {
         let (printed, found) = self.compare(systems, flags, 3);
-        assert!(found.is_null() && parts.iter().all(|part| printed.contains(part)), "{parts:?}: {printed}");
+        assert!(
+            found.is_null() && parts.iter().all(|part| printed.contains(part)),
+            "{parts:?}: {printed}"
+        );
     }
 
     /// Waits for a condition on the lines of `/proc` about the processes in this directory.
@@ -70,9 +95,12 @@ impl Example {
         let began = Instant::now();
         let dir = self.0.path().canonicalize().unwrap();
         loop {
-            let all = fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
-            let here = all.filter(|process| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir));
-            let states: Vec<_> = here.filter_map(|process| fs::read_to_string(process.join("stat")).ok()).collect();
+            let all =
+                fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
+            let here = all
+                .filter(|process| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir));
+            let states: Vec<_> =
+                here.filter_map(|process| fs::read_to_string(process.join("stat")).ok()).collect();
             if holds(&states) {
                 return;
             }
@@ -98,12 +126,21 @@ fn a_right_raft_holds_and_one_whose_leader_reads_alone_is_convicted() {
 #[test]
 fn a_node_whose_write_ignores_its_value_is_not_linearizable() {
     let Some(example) = Example::of("maelstrom") else { return };
-    let example = example.edit("raft.py", "self.table[key] = body[\"value\"]", "self.table.setdefault(key, 0)");
-    let (printed, _) = example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 8", 1);
-    assert!(printed.starts_with("✗ raft.py is not linearizable") && printed.contains("read key "), "{printed}");
+    let example = example.edit(
+        "raft.py",
+        "self.table[key] = body[\"value\"]",
+        "self.table.setdefault(key, 0)",
+    );
+    let (printed, _) =
+        example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 8", 1);
+    assert!(
+        printed.starts_with("✗ raft.py is not linearizable") && printed.contains("read key "),
+        "{printed}"
+    );
 
     for file in ["run", "run/raft.py/history.ndjson", "run/raft.py/history.edn"] {
-        let checked = Command::new(QUORATE).arg("check").arg(example.0.path().join(file)).output().unwrap();
+        let checked =
+            Command::new(QUORATE).arg("check").arg(example.0.path().join(file)).output().unwrap();
         assert_eq!(checked.status.code(), Some(1), "{file}: {checked:?}");
     }
 }
@@ -113,14 +150,24 @@ fn a_broadcast_may_acknowledge_first_and_use_n0_as_its_hub() {
     let Some(example) = Example::of("maelstrom") else { return };
     let later = "__import__('threading').Timer(2, self.messages.add, [message]).start()";
     let example = example.edit("gossip.py", "self.messages.add(message)", later);
-    let example = example.edit("gossip.py", "topology[self.name]", "(self.peers if self.name == 'n0' else ['n0'])");
+    let example = example.edit(
+        "gossip.py",
+        "topology[self.name]",
+        "(self.peers if self.name == 'n0' else ['n0'])",
+    );
     example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 0);
 
     let saved = fs::read_to_string(example.0.path().join("run/gossip.py/messages.ndjson")).unwrap();
-    let messages: Vec<Value> = saved.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let messages: Vec<Value> =
+        saved.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(messages.iter().all(|message| message["src"] == "n0" || message["dest"] == "n0"));
     for fate in ["delivered", "partitioned"] {
-        assert!(messages.iter().any(|message| message["fate"] == fate && message["body"]["type"] == "news"), "{fate}");
+        assert!(
+            messages
+                .iter()
+                .any(|message| message["fate"] == fate && message["body"]["type"] == "news"),
+            "{fate}"
+        );
     }
 }
 
@@ -128,8 +175,13 @@ fn a_broadcast_may_acknowledge_first_and_use_n0_as_its_hub() {
 fn a_broadcast_that_never_sends_again_loses_members() {
     let Some(example) = Example::of("maelstrom") else { return };
     let example = example.edit("gossip.py", "list(news))", "list(news)); confirmed |= news");
-    let (printed, found) = example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 1);
-    assert_eq!([verdict(&found, "nothing-lost"), verdict(&found, "agreement")], ["violated"; 2], "{printed}");
+    let (printed, found) =
+        example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 1);
+    assert_eq!(
+        [verdict(&found, "nothing-lost"), verdict(&found, "agreement")],
+        ["violated"; 2],
+        "{printed}"
+    );
 }
 
 #[test]
@@ -151,7 +203,11 @@ fn followers_need_not_forward_requests_but_the_majority_has_to_elect_a_leader() 
     let Some(example) = Example::of("maelstrom") else { return };
     let example = example.edit("raft.py", "elif self.leader:", "elif False:");
     example.compare("maelstrom:./raft.py", "--seconds-per-system 38", 0);
-    let example = example.edit("raft.py", "elif time.monotonic()", "elif not self.leader and time.monotonic()");
+    let example = example.edit(
+        "raft.py",
+        "elif time.monotonic()",
+        "elif not self.leader and time.monotonic()",
+    );
     // A failed cas is a response, but it is not progress.
     let example = example.edit("raft.py", "code=11", "code=22");
     let (printed, found) = example.compare("maelstrom:./raft.py", "--seconds-per-system 38", 1);
@@ -175,7 +231,10 @@ fn a_node_that_crashes_is_silent_or_prints_no_message_gets_an_error_with_its_own
     let Some(example) = Example::of("maelstrom") else { return };
     for (command, parts) in [
         ("echo out of luck >&2; exit 7", &["it has crashed (exit status: 7)", "out of luck"][..]),
-        ("echo pondering >&2; sleep 100", &["did not answer \"init\"", "flush standard output", "pondering"]),
+        (
+            "echo pondering >&2; sleep 100",
+            &["did not answer \"init\"", "flush standard output", "pondering"],
+        ),
         ("echo; echo Hello; sleep 100", &["line 2 of its output is no message", "Hello"]),
         ("cat /dev/zero", &["line 1 of its output is longer than"]),
         ("./node.py", &["chmod +x"]),
@@ -209,7 +268,11 @@ fn a_node_hears_no_peer_before_it_has_answered_init() {
 
     def init(";
     let example = example.edit("node.py", "def on_init(", slow);
-    let example = example.edit("node.py", "self.name = node_id", "self.postpone_election(); self.name = node_id");
+    let example = example.edit(
+        "node.py",
+        "self.name = node_id",
+        "self.postpone_election(); self.name = node_id",
+    );
     example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 8", 0);
 }
 
@@ -219,7 +282,8 @@ fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
     let flags = "--faults kill,pause --seconds-per-system 12 --rate 100";
     let (printed, _) = example.compare("my-system.toml", flags, 0);
     assert!(printed.contains("its adapter adds"), "{printed}");
-    let (printed, found) = example.edit("my-system.toml", "{data}/db", ":memory:").compare("my-system.toml", flags, 1);
+    let (printed, found) =
+        example.edit("my-system.toml", "{data}/db", ":memory:").compare("my-system.toml", flags, 1);
     assert_eq!(verdict(&found, "nothing-lost"), "violated", "{printed}");
 }
 
@@ -228,14 +292,23 @@ fn a_wrong_file_or_answer_is_an_error_with_its_line_and_never_a_verdict() {
     let Some(example) = Example::of("my-system") else { return };
     let (printed, _) = example.compare("my-system.toml", "", 64);
     assert!(printed.contains("cannot get the fault halves (needs --net netns"), "{printed}");
-    let (printed, _) = example.edit("my-system.toml", "{data}", "{date}").compare("my-system.toml", "", 64);
+    let (printed, _) =
+        example.edit("my-system.toml", "{data}", "{date}").compare("my-system.toml", "", 64);
     assert!(printed.contains("my-system.toml: line 4: unknown placeholder {date}"), "{printed}");
     for (from, to, parts) in [
-        ("bool(rows)", "len(rows)", &["is a wrong answer to", "removed: invalid type", "\"removed\": 0"][..]),
+        (
+            "bool(rows)",
+            "len(rows)",
+            &["is a wrong answer to", "removed: invalid type", "\"removed\": 0"][..],
+        ),
         ("{\"owner\": rows", "{\"value\": rows", &["missing field `owner`"]),
         ("\"in_reply_to\"", "\"reply_to\"", &["line 1 of its output answers no request"]),
         // Only in the middle of the run.
-        ("[key for key,", "[key.replace('room', '') for key,", &["calm", "has to begin with the prefix"]),
+        (
+            "[key for key,",
+            "[key.replace('room', '') for key,",
+            &["calm", "has to begin with the prefix"],
+        ),
         ("DELETE FROM", "DELETE", &["\"remove\" has failed", "syntax error"]),
     ] {
         let example = Example::of("my-system").unwrap().edit("adapter.py", from, to);
@@ -247,15 +320,24 @@ fn a_wrong_file_or_answer_is_an_error_with_its_line_and_never_a_verdict() {
 #[ignore = "long: a whole comparison"]
 fn an_adapter_that_falls_silent_gets_no_verdict() {
     let Some(example) = Example::of("my-system") else { return };
-    let example = example.edit("adapter.py", "sys.stdin:", "sys.stdin:\n    'worker-9' in line and printing.acquire()");
-    example.assert_error("my-system.toml", "--faults none --seconds-per-system 8", &["does not answer \"echo\""]);
+    let example = example.edit(
+        "adapter.py",
+        "sys.stdin:",
+        "sys.stdin:\n    'worker-9' in line and printing.acquire()",
+    );
+    example.assert_error(
+        "my-system.toml",
+        "--faults none --seconds-per-system 8",
+        &["does not answer \"echo\""],
+    );
 }
 
 #[test]
 #[cfg(target_os = "linux")]
 fn a_pause_reaches_a_node_behind_its_scripts_and_nothing_outlives_a_killed_referee() {
     let Some(example) = Example::of("maelstrom") else { return };
-    let mut compare = example.command("maelstrom-broadcast:sleep 500 & sh -c './gossip.py; :'; :", "--faults pause");
+    let mut compare = example
+        .command("maelstrom-broadcast:sleep 500 & sh -c './gossip.py; :'; :", "--faults pause");
     let mut referee = compare.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     example.wait_for_processes(|states| states.iter().any(|state| state.contains("(python3) T")));
     referee.kill().and_then(|()| referee.wait()).unwrap();
@@ -266,7 +348,10 @@ fn a_pause_reaches_a_node_behind_its_scripts_and_nothing_outlives_a_killed_refer
 fn the_page_prints_the_files_of_the_example_as_they_are() {
     let read = |file: &str| fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
     for file in ["my-system.toml", "adapter.py"] {
-        assert!(read("docs/your-system.md").contains(&read(&format!("examples/my-system/{file}"))), "{file}");
+        assert!(
+            read("docs/your-system.md").contains(&read(&format!("examples/my-system/{file}"))),
+            "{file}"
+        );
     }
 }
 
@@ -275,21 +360,35 @@ fn the_page_prints_the_files_of_the_example_as_they_are() {
 fn run_page(page: &str, least: usize) {
     let dir = temporary();
     let text = fs::read_to_string(Path::new(ROOT).join(page)).unwrap();
-    std::os::unix::fs::symlink(Path::new(ROOT).join("examples"), dir.path().join("examples")).unwrap();
-    let path = format!("{}:{}", Path::new(QUORATE).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    std::os::unix::fs::symlink(Path::new(ROOT).join("examples"), dir.path().join("examples"))
+        .unwrap();
+    let path = format!(
+        "{}:{}",
+        Path::new(QUORATE).parent().unwrap().display(),
+        std::env::var("PATH").unwrap()
+    );
     let blocks = text.split("```console").skip(1).filter_map(|rest| rest.split("```").next());
     let commands: Vec<&str> = blocks.flat_map(|block| block.split("\n$ ").skip(1)).collect();
     assert!(commands.len() >= least);
     for mut lines in commands.into_iter().map(str::lines) {
         let _turn = TURN.blocking_lock();
         let command = lines.next().unwrap();
-        let done = Command::new("sh").args(["-c", command]).env("PATH", &path).current_dir(&dir).output().unwrap();
+        let done = Command::new("sh")
+            .args(["-c", command])
+            .env("PATH", &path)
+            .current_dir(&dir)
+            .output()
+            .unwrap();
         let printed = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
         // A node that an exercise has broken may get any verdict, or crash.
         assert!(done.status.success() || printed.contains(": calm"), "{command}: {printed}");
         for shown in lines.filter(|shown| *shown != "…") {
-            let fits =
-                |line: &str| shown.split('…').try_fold(line, |rest, part| Some(rest.split_once(part)?.1)).is_some();
+            let fits = |line: &str| {
+                shown
+                    .split('…')
+                    .try_fold(line, |rest, part| Some(rest.split_once(part)?.1))
+                    .is_some()
+            };
             assert!(printed.lines().any(fits), "{command} lacks {shown}: {printed}");
         }
     }
@@ -322,6 +421,9 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
         let (code, report, printed) =
             by_program(&dir.path().join("run"), &["--systems", &system, "--faults", "halves"]);
         assert_eq!(code, Some(broken.is_some().into()), "{printed}");
-        assert!(broken.is_none_or(|promise| verdict(&report["systems"][0], promise) == "violated"), "{printed}");
+        assert!(
+            broken.is_none_or(|promise| verdict(&report["systems"][0], promise) == "violated"),
+            "{printed}"
+        );
     }
 }

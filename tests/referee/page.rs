@@ -31,7 +31,12 @@ pub fn report_files(judged: &JudgedRuns) -> ReportFiles {
 
 /// Opens all closed sections of the page.
 async fn open_sections(browser: &Browser) {
-    browser.eval("document.querySelectorAll('details.part').forEach((part) => { part.open = true; }), true").await;
+    browser
+        .eval(
+            "document.querySelectorAll('details.part').forEach((part) => { part.open = true; }), \
+             true",
+        )
+        .await;
     browser.wait_until("document.querySelectorAll('#panels svg').length > 8").await;
 }
 
@@ -58,7 +63,12 @@ async fn the_page_loads_without_errors_and_makes_no_requests() {
     open_sections(&browser).await;
     assert_eq!(browser.problems().await, Vec::<String>::new());
     // Control: the check sees both console errors and requests.
-    browser.eval("console.error('a planted error'), fetch('http://127.0.0.1:9/planted').catch(() => {}), true").await;
+    browser
+        .eval(
+            "console.error('a planted error'), fetch('http://127.0.0.1:9/planted').catch(() => \
+             {}), true",
+        )
+        .await;
     browser.eval("new Image().src = 'file:///planted.png', true").await;
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
     let problems = browser.problems().await.join("\n");
@@ -79,20 +89,31 @@ async fn the_verdicts_shown_are_those_of_the_report() {
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     let shown = browser
         .eval(
-            "[...document.querySelectorAll('#kept [data-verdict]')].map((e) => [e.dataset.system, e.dataset.verdict])",
+            "[...document.querySelectorAll('#kept [data-verdict]')].map((e) => [e.dataset.system, \
+             e.dataset.verdict])",
         )
         .await;
     let systems = files.json["systems"].as_array().expect("a list");
-    let mut expected: Vec<Value> = systems.iter().map(|s| json!([s["system"], s["verdict"]])).collect();
+    let mut expected: Vec<Value> =
+        systems.iter().map(|s| json!([s["system"], s["verdict"]])).collect();
     expected.push(json!(["etcd", "skipped"]));
     assert_eq!(shown, Value::Array(expected));
     for system in systems {
         for promise in system["promises"].as_array().expect("a list") {
             let name = system["system"].as_str().unwrap();
             let id = promise["id"].as_str().unwrap();
-            let cell = format!("document.querySelector('td[data-system=\"{name}\"][data-promise=\"{id}\"]')");
-            assert_eq!(browser.eval(&format!("{cell}.dataset.verdict")).await, promise["verdict"], "{name}: {id}");
-            let state = match (promise["promised"] == true, promise["verdict"].as_str().expect("a verdict")) {
+            let cell = format!(
+                "document.querySelector('td[data-system=\"{name}\"][data-promise=\"{id}\"]')"
+            );
+            assert_eq!(
+                browser.eval(&format!("{cell}.dataset.verdict")).await,
+                promise["verdict"],
+                "{name}: {id}"
+            );
+            let state = match (
+                promise["promised"] == true,
+                promise["verdict"].as_str().expect("a verdict"),
+            ) {
                 _ if promise["tested"] == false => "untested".to_owned(),
                 (true, verdict) => verdict.to_owned(),
                 (false, "unknown") => "untested".to_owned(),
@@ -120,7 +141,10 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     let key = browser.eval(&format!("document.querySelector(\"{row}\").dataset.key")).await;
     let key = key.as_str().expect("a name");
     assert!(text.contains("The promise: ") && text.contains("▸ "), "{text}");
-    assert!(text.contains(&format!("quorate check --explain --key={key} ap/history.ndjson")), "{text}");
+    assert!(
+        text.contains(&format!("quorate check --explain --key={key} ap/history.ndjson")),
+        "{text}"
+    );
     let edn = browser.eval(&format!("{below}.querySelector('.edn').textContent")).await;
     let edn = edn.as_str().expect("a text");
     for line in edn.lines() {
@@ -131,15 +155,18 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     assert!(edn.contains(":type :invoke") && edn.contains(":type :ok"), "{edn}");
     // Two owners have the same number as in the timeline.
     browser.eval(&format!("(filterAnomalies('ap', '{}'), true)", title("one-owner"))).await;
-    let shown =
-        "[...document.querySelectorAll('tr.case')].find((row) => report.names.some(([n]) => n === row.dataset.key))";
+    let shown = "[...document.querySelectorAll('tr.case')].find((row) => report.names.some(([n]) \
+        => n === row.dataset.key))";
     browser.eval(&format!("({shown}.click(), true)")).await;
-    browser.eval("(document.querySelector('#anomalies .anomaly-details button').click(), true)").await;
+    browser
+        .eval("(document.querySelector('#anomalies .anomaly-details button').click(), true)")
+        .await;
     let number = browser.eval(&format!("{shown}.textContent.match(/#\\d+/)[0]")).await;
     let number = number.as_str().expect("a number");
     browser
         .wait_until(&format!(
-            "[...document.querySelectorAll('#owners .tl-note.two-owners')].some((t) => t.textContent.includes('{number}'))"
+            "[...document.querySelectorAll('#owners .tl-note.two-owners')].some((t) => \
+             t.textContent.includes('{number}'))"
         ))
         .await;
     browser.close().await;
@@ -150,14 +177,18 @@ async fn choosing_a_name_moves_the_timeline() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     let first = browser.eval("document.getElementById('name').value").await;
-    let other = browser.eval("[...document.getElementById('name').options].map((o) => o.value).pop()").await;
+    let other = browser
+        .eval("[...document.getElementById('name').options].map((o) => o.value).pop()")
+        .await;
     assert_ne!(first, other);
     let drawn = "document.querySelector('#owners [data-system=\"ap\"] .timeline').innerHTML";
     let before = browser.eval(drawn).await;
     let select = browser.client.find(Locator::Id("name")).await.expect("the choice");
     select.select_by_value(other.as_str().expect("a name")).await.expect("it is there");
     browser.wait_until(&format!("{drawn} !== {before}")).await;
-    let label = browser.eval("document.querySelector('#owners [data-system=\"ap\"] .timeline').ariaLabel").await;
+    let label = browser
+        .eval("document.querySelector('#owners [data-system=\"ap\"] .timeline').ariaLabel")
+        .await;
     assert!(label.as_str().expect("a label").contains(other.as_str().unwrap()), "{label}");
     browser.close().await;
 }
@@ -167,8 +198,8 @@ async fn the_crosshair_follows_the_pointer_and_the_keys_in_all_charts() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    let lines =
-        "[...document.querySelectorAll('.crosshair')].map((l) => l.getAttribute('visibility') + l.getAttribute('x1'))";
+    let lines = "[...document.querySelectorAll('.crosshair')].map((l) => \
+        l.getAttribute('visibility') + l.getAttribute('x1'))";
     browser.hover("#p-latency .plot").await;
     browser.wait_until("!document.getElementById('tooltip').hidden").await;
     browser.wait_until(&format!("{lines}.length > 8 && new Set({lines}).size === 1")).await;
@@ -178,7 +209,14 @@ async fn the_crosshair_follows_the_pointer_and_the_keys_in_all_charts() {
     browser.press(&[Key::Right, Key::Right, Key::Right]).await;
     browser.wait_until(&format!("{lines}[0] !== {}", at[0])).await;
     browser.wait_until(&format!("new Set({lines}).size === 1")).await;
-    assert!(browser.eval("document.getElementById('tooltip').textContent").await.as_str().unwrap().contains(" s · "));
+    assert!(
+        browser
+            .eval("document.getElementById('tooltip').textContent")
+            .await
+            .as_str()
+            .unwrap()
+            .contains(" s · ")
+    );
     browser.press(&[Key::Escape]).await;
     browser.wait_until("document.getElementById('tooltip').hidden").await;
     // Zooming with the keyboard changes the axis of every chart.
@@ -205,7 +243,10 @@ async fn the_tab_key_reaches_every_control() {
     for _ in 0..120 {
         browser.press(&[Key::Tab]).await;
         let at = browser
-            .eval("document.activeElement.id || document.activeElement.className || document.activeElement.tagName")
+            .eval(
+                "document.activeElement.id || document.activeElement.className || \
+                 document.activeElement.tagName",
+            )
             .await;
         reached.push(at.as_str().unwrap_or_default().to_owned());
     }
@@ -227,7 +268,10 @@ async fn the_tab_key_reaches_every_control() {
     browser.eval("document.querySelector('#anomalies button.open').focus(), true").await;
     browser.press(&[Key::Enter]).await;
     browser
-        .wait_until("document.querySelector('#anomalies button.open').getAttribute('aria-expanded') === 'true'")
+        .wait_until(
+            "document.querySelector('#anomalies button.open').getAttribute('aria-expanded') === \
+             'true'",
+        )
         .await;
     browser.close().await;
 }
@@ -235,7 +279,9 @@ async fn the_tab_key_reaches_every_control() {
 #[tokio::test]
 async fn the_theme_follows_the_system_setting_and_the_button() {
     let files = default_report();
-    let light = "(() => { const [r, g, b] = getComputedStyle(document.body).backgroundColor.match(/\\d+/g); return +r + +g + +b > 382; })()";
+    let light = "(() => { const [r, g, b] = \
+        getComputedStyle(document.body).backgroundColor.match(/\\d+/g); return +r + +g + +b > 382; \
+        })()";
     for (arguments, is_light) in [(&[][..], true), (&["--force-dark-mode"][..], false)] {
         let Some(browser) = Browser::open(&files.index, arguments).await else { return };
         assert_eq!(browser.eval(light).await, is_light, "{arguments:?}");
@@ -247,7 +293,8 @@ async fn the_theme_follows_the_system_setting_and_the_button() {
 
 #[tokio::test]
 async fn names_that_are_scripts_are_shown_and_not_run() {
-    let hostile = "</script><script>window.ran=1</script><img src=x onerror=window.ran=2>'\"&amp;<!--\u{2028}: it";
+    let hostile = "</script><script>window.ran=1</script><img src=x \
+        onerror=window.ran=2>'\"&amp;<!--\u{2028}: it";
     let mut set = comparison();
     for run in &mut set.runs {
         rename(run, "scheduler", hostile);
@@ -258,9 +305,16 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
     let files = report_files(&judge(set));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    browser.eval("chooseName(report.names.find(([name]) => name.includes('onerror'))[0]), true").await;
-    assert_eq!(browser.eval("document.getElementById('name').selectedOptions[0].text").await, json!(hostile));
-    browser.eval("document.querySelectorAll('#anomalies tr.case').forEach((row) => row.click()), true").await;
+    browser
+        .eval("chooseName(report.names.find(([name]) => name.includes('onerror'))[0]), true")
+        .await;
+    assert_eq!(
+        browser.eval("document.getElementById('name').selectedOptions[0].text").await,
+        json!(hostile)
+    );
+    browser
+        .eval("document.querySelectorAll('#anomalies tr.case').forEach((row) => row.click()), true")
+        .await;
     browser.wait_until("document.querySelectorAll('.anomaly-details').length > 3").await;
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     assert_eq!(browser.eval("window.ran ?? 'nothing'").await, json!("nothing"));
@@ -270,10 +324,13 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
 }
 
 /// A script that returns by how many pixels the table of promises overflows its box.
-const CUT_OFF: &str = "(() => { const t = document.getElementById('promises'); return Math.max(0, t.scrollWidth - t.parentElement.clientWidth); })()";
+const CUT_OFF: &str = "(() => { const t = document.getElementById('promises'); return Math.max(0, \
+    t.scrollWidth - t.parentElement.clientWidth); })()";
 /// A script that lists what is beyond the right edge, except scrolling lists and charts, which
 /// clip their contents.
-const BEYOND: &str = "[...document.querySelectorAll('header *, main *')].filter((e) => !e.closest('.scroll.tall, svg') && e.getBoundingClientRect().right > window.innerWidth + 1).map((e) => e.outerHTML.slice(0, 80))";
+const BEYOND: &str = "[...document.querySelectorAll('header *, main *')].filter((e) => \
+    !e.closest('.scroll.tall, svg') && e.getBoundingClientRect().right > window.innerWidth + \
+    1).map((e) => e.outerHTML.slice(0, 80))";
 
 #[tokio::test]
 async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
@@ -296,7 +353,9 @@ async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
 }
 
 /// A script that returns the height of the promises with their heading, legend and details.
-const PROMISES_HEIGHT: &str = "document.getElementById('promise-screen').getBoundingClientRect().bottom - document.querySelector('#d-promises > summary').getBoundingClientRect().top";
+const PROMISES_HEIGHT: &str = "\
+    document.getElementById('promise-screen').getBoundingClientRect().bottom - \
+    document.querySelector('#d-promises > summary').getBoundingClientRect().top";
 
 #[tokio::test]
 async fn the_promises_fit_on_one_screen_with_their_legend_and_evidence() {
@@ -307,14 +366,18 @@ async fn the_promises_fit_on_one_screen_with_their_legend_and_evidence() {
     browser.click("#promises td[data-system='ap'][data-promise='fresh-reads'] button").await;
     let height = browser.eval(PROMISES_HEIGHT).await;
     assert!(height.as_f64() <= Some(720.0), "{height}");
-    let unexplained = "[...document.querySelectorAll('#promises .mark')].filter((m) => !document.querySelector(`#legend [class='${m.className}']`)).length";
+    let unexplained = "[...document.querySelectorAll('#promises .mark')].filter((m) => \
+        !document.querySelector(`#legend [class='${m.className}']`)).length";
     assert_eq!(browser.eval(unexplained).await, json!(0));
     // A count is that of the run, not that of the sample on the page.
     let stale = judged().findings[1].promise("fresh-reads").expect("it is judged");
-    let text = async |id: &str| browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string();
+    let text = async |id: &str| {
+        browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string()
+    };
     let detail = text("detail").await;
     assert!(
-        detail.contains(stale.rule) && detail.contains(&format!("The first 20 of {}:", stale.violations.len())),
+        detail.contains(stale.rule)
+            && detail.contains(&format!("The first 20 of {}:", stale.violations.len())),
         "{detail}"
     );
     assert!(text("anomalies-found").await.starts_with("\"none found; "));
@@ -329,9 +392,10 @@ async fn the_page_says_server_and_small_side() {
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
     // The run's facts have a command, and anomalies quote the servers' own errors.
-    let text =
-        "[...document.querySelectorAll('main > :not(#d-run, #d-anomalies)')].map((part) => part.textContent).join(' ')";
-    let others = format!("{text}.match(/.{{0,30}}\\b(nodes?|minority|majority side)\\b.{{0,30}}/gi)");
+    let text = "[...document.querySelectorAll('main > :not(#d-run, #d-anomalies)')].map((part) => \
+        part.textContent).join(' ')";
+    let others =
+        format!("{text}.match(/.{{0,30}}\\b(nodes?|minority|majority side)\\b.{{0,30}}/gi)");
     assert_eq!(browser.eval(&others).await, Value::Null);
     browser.close().await;
 }
@@ -339,8 +403,8 @@ async fn the_page_says_server_and_small_side() {
 #[tokio::test]
 async fn eleven_systems_fit_side_by_side() {
     let mut set = comparison();
-    let names =
-        "cp ap cp-stale ap-quorum etcd-stale zookeeper erlang-global postgresql-2pc erlang-pg postgresql caspaxos";
+    let names = "cp ap cp-stale ap-quorum etcd-stale zookeeper erlang-global postgresql-2pc \
+        erlang-pg postgresql caspaxos";
     let runs = std::mem::take(&mut set.runs);
     set.runs = names
         .split(' ')
@@ -360,8 +424,14 @@ async fn eleven_systems_fit_side_by_side() {
     for width in [1_024, 1_400] {
         browser.set_width(width).await;
         assert_eq!(browser.eval(CUT_OFF).await, json!(0), "{width} px");
-        assert_eq!(browser.eval("document.documentElement.scrollWidth <= window.innerWidth").await, json!(true));
-        assert_eq!(browser.eval(&format!("{heads}.every((h) => h.clientWidth >= 48)")).await, json!(true));
+        assert_eq!(
+            browser.eval("document.documentElement.scrollWidth <= window.innerWidth").await,
+            json!(true)
+        );
+        assert_eq!(
+            browser.eval(&format!("{heads}.every((h) => h.clientWidth >= 48)")).await,
+            json!(true)
+        );
     }
     // One click shows what a cell has no room for.
     browser.click("#promises td[data-system='ap'][data-promise='one-owner'] button").await;
@@ -410,11 +480,14 @@ async fn the_printed_page_has_its_sections_open_and_cuts_nothing_off() {
     assert!(pdf.starts_with(b"%PDF") && pdf.len() > 20_000, "{}", pdf.len());
     browser.eval("window.dispatchEvent(new Event('beforeprint'))").await;
     browser.emulate_print().await;
-    for (css, is) in [("#owners", true), ("#promises", true), ("#p-faults svg", true), ("#bar", false)] {
+    for (css, is) in
+        [("#owners", true), ("#promises", true), ("#p-faults svg", true), ("#bar", false)]
+    {
         assert_eq!(browser.eval(&shown(css)).await, is, "{css}");
     }
     // Paper has no scroll bars, so whatever needs one is cut off.
-    let cut = "[...document.querySelectorAll('.scroll')].filter((e) => e.scrollHeight > e.clientHeight + 1 && getComputedStyle(e).overflow !== 'visible').length";
+    let cut = "[...document.querySelectorAll('.scroll')].filter((e) => e.scrollHeight > \
+        e.clientHeight + 1 && getComputedStyle(e).overflow !== 'visible').length";
     assert_eq!(browser.eval(cut).await, json!(0));
     browser.close().await;
 }
@@ -427,7 +500,9 @@ async fn a_hundred_thousand_calls_make_a_page_of_less_than_5_mb() {
     set.runs.iter_mut().for_each(|run| repeat(run, (100_000 / once + 1) as u64));
     let judged = judge(set);
     let promises = judged.findings.iter().flat_map(|found| &found.promises);
-    let broken = promises.filter(|promise| promise.promised).filter_map(|promise| promise.violations.first());
+    let broken = promises
+        .filter(|promise| promise.promised)
+        .filter_map(|promise| promise.violations.first());
     assert_eq!(broken.map(ToString::to_string).collect::<Vec<_>>(), Vec::<String>::new());
     let calls: usize = judged.findings.iter().map(|found| found.operations).sum();
     assert!(calls >= 100_000, "{calls} calls");

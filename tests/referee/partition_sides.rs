@@ -9,7 +9,9 @@ use quorate_referee::internals::analysis::Period;
 use quorate_referee::{Abilities, EventKind, FinishedRun, analyse};
 
 use crate::analysis::{ap, cp, verdict};
-use crate::history_builder::{CP, Log, PLAIN, between, join, members, register, taken, unregister, whereis};
+use crate::history_builder::{
+    CP, Log, PLAIN, between, join, members, register, taken, unregister, whereis,
+};
 
 // --- sides of a partition
 
@@ -41,7 +43,14 @@ fn a_majority_that_stalls_after_the_election_is_convicted() {
     let history = |late: EventKind| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
-        log.call(1, 3, Majority, 1_100.0, register("early", "b", "1"), Some((2_100.0, EventKind::Fail)));
+        log.call(
+            1,
+            3,
+            Majority,
+            1_100.0,
+            register("early", "b", "1"),
+            Some((2_100.0, EventKind::Fail)),
+        );
         log.call(1, 3, Majority, 5_000.0, register("y", "b", "2"), Some((5_900.0, late)));
         log
     };
@@ -55,11 +64,19 @@ fn a_majoritys_progress_is_judged_by_its_nodes_not_by_the_number_of_refusals() {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
         for node in 3..=5 {
-            let (calls, kind) = if node < 3 + going_on { (1, EventKind::Ok) } else { (9, EventKind::Fail) };
+            let (calls, kind) =
+                if node < 3 + going_on { (1, EventKind::Ok) } else { (9, EventKind::Fail) };
             for call in 0..calls {
                 let at = 5_000.0 + f64::from(call) * 100.0;
                 let token = format!("{node}{call}");
-                log.call(node, node, Majority, at, register(&token, "b", &token), Some((at + 50.0, kind)));
+                log.call(
+                    node,
+                    node,
+                    Majority,
+                    at,
+                    register(&token, "b", &token),
+                    Some((at + 50.0, kind)),
+                );
             }
         }
         log
@@ -76,7 +93,14 @@ fn a_node_that_is_up_and_does_not_answer_breaks_availability_a_stopped_one_does_
         log.fault("pause", 10_000.0, 12_000.0, Vec::new(), vec![2], Installed);
         log.ok(0, 1, Minority, 2_000.0, 2_001.0, register("x", "a", "1.1.0.1"));
         log.ok(0, 1, Minority, 2_010.0, 2_011.0, taken("x", "b", "a", "1.1.0.1"));
-        log.call(1, 2, side, at, register("y", "b", "2.2.0.1"), Some((at + 500.0, EventKind::Info)));
+        log.call(
+            1,
+            2,
+            side,
+            at,
+            register("y", "b", "2.2.0.1"),
+            Some((at + 500.0, EventKind::Info)),
+        );
         log
     };
     assert_eq!(verdict(&ap(history(Stopped, 10_500.0)), "all-answer"), Holds);
@@ -144,7 +168,10 @@ fn servers_disagree_about_members_only_while_their_views_keep_differing() {
         log.full_view(2, at, &[], &[("g", behind)]);
     }
     let found = analyse(&log.run("ap", CP)).member_disagreements.expect("it has groups");
-    assert_eq!(found.iter().map(|period| (period.from_ms, period.to_ms)).collect::<Vec<_>>(), [(1_001.0, 1_750.0)]);
+    assert_eq!(
+        found.iter().map(|period| (period.from_ms, period.to_ms)).collect::<Vec<_>>(),
+        [(1_001.0, 1_750.0)]
+    );
 }
 
 #[test]
@@ -213,7 +240,11 @@ fn a_required_fault_that_was_skipped_or_doubtful_makes_the_verdict_unknown() {
         let mut log = small_clean_run();
         log.fault("pause", 5_200.0, 5_300.0, Vec::new(), vec![1], state);
         let found = analyse(&required(log, &["halves", "pause"]));
-        assert!(found.doubts[0].starts_with("the fault pause was never installed"), "{:?}", found.doubts);
+        assert!(
+            found.doubts[0].starts_with("the fault pause was never installed"),
+            "{:?}",
+            found.doubts
+        );
         assert_eq!(found.verdict, Unknown);
     }
     assert_eq!(analyse(&required(small_clean_run(), &["halves", "kill"])).verdict, Unknown);
@@ -223,7 +254,10 @@ fn a_required_fault_that_was_skipped_or_doubtful_makes_the_verdict_unknown() {
 fn a_cut_that_the_probe_does_not_confirm_makes_the_verdict_unknown() {
     let mut log = small_clean_run();
     log.probe(1_100.0, false);
-    assert_eq!(cp(log).doubts, ["the probe at 1.100 s found links that were not as the schedule wants them"]);
+    assert_eq!(
+        cp(log).doubts,
+        ["the probe at 1.100 s found links that were not as the schedule wants them"]
+    );
 }
 
 #[test]

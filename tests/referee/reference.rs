@@ -12,9 +12,9 @@ use anyhow::ensure;
 use async_trait::async_trait;
 use quorate_api::{NodeId, TokenDigest};
 use quorate_referee::{
-    Abilities, BrokenLinks, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult, JoinResult,
-    KeepAliveResult, MembersResult, Operation, Promises, Reach, RegisterResult, Running, System, SystemClient, View,
-    WatchedChange, Watcher, WatcherEvent, WhereisResult,
+    Abilities, BrokenLinks, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult,
+    JoinResult, KeepAliveResult, MembersResult, Operation, Promises, Reach, RegisterResult,
+    Running, System, SystemClient, View, WatchedChange, Watcher, WatcherEvent, WhereisResult,
 };
 use tokio::time::Instant;
 
@@ -140,7 +140,11 @@ impl Running for Cluster {
         Ok(state.table.view(node))
     }
 
-    async fn conflicts(&self, _node: NodeId, _deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+    async fn conflicts(
+        &self,
+        _node: NodeId,
+        _deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>> {
         Ok(None)
     }
 
@@ -210,8 +214,12 @@ impl ChangeStream {
             self.after = *revision;
             let is_wanted = |change: &WatchedChange| change.key.starts_with(&self.prefix);
             if changes.iter().any(is_wanted) {
-                let changes = changes.iter().filter(|change| change.key.is_empty() || is_wanted(change));
-                let watched = WatcherEvent::Change { revision: Some(*revision), changes: changes.cloned().collect() };
+                let changes =
+                    changes.iter().filter(|change| change.key.is_empty() || is_wanted(change));
+                let watched = WatcherEvent::Change {
+                    revision: Some(*revision),
+                    changes: changes.cloned().collect(),
+                };
                 return Some((watched, Some(revision.to_string())));
             }
         }
@@ -273,22 +281,30 @@ impl Table {
     }
 
     fn state(&self, prefix: &str) -> WatcherEvent {
-        let members = self.groups.iter().flat_map(|(group, members)| members.values().map(move |grant| (group, grant)));
+        let members = self
+            .groups
+            .iter()
+            .flat_map(|(group, members)| members.values().map(move |grant| (group, grant)));
         let wanted = self.names.iter().chain(members).filter(|(key, _)| key.starts_with(prefix));
         let entries = wanted.map(|(key, grant)| change(ChangeKind::Granted, key, grant)).collect();
         WatcherEvent::State { revision: Some(self.revision), entries }
     }
 
     fn view(&self, node: NodeId) -> View {
-        let names = self.names.iter().map(|(name, g)| (name.clone(), (g.owner.clone(), g.token.to_string())));
+        let names = self
+            .names
+            .iter()
+            .map(|(name, g)| (name.clone(), (g.owner.clone(), g.token.to_string())));
         let groups = self.groups.iter().filter(|(_, members)| !members.is_empty());
-        let groups = groups.map(|(group, members)| (group.clone(), members.keys().cloned().collect()));
+        let groups =
+            groups.map(|(group, members)| (group.clone(), members.keys().cloned().collect()));
         View { node, names: names.collect(), groups: groups.collect(), leader: None }
     }
 
     /// Ends the leases that have expired. Comes before every call and view.
     fn expire_leases(&mut self, now: Instant) {
-        let expired = self.leases.iter().filter(|(_, lease)| lease.expires_at.is_some_and(|at| at <= now));
+        let expired =
+            self.leases.iter().filter(|(_, lease)| lease.expires_at.is_some_and(|at| at <= now));
         for lease in expired.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.end_lease(&lease, true);
         }
@@ -310,10 +326,13 @@ impl Table {
                     _ => RegisterResult::Stale,
                 });
             }
-            Operation::Unregister { name, token, result } => *result = Some(self.unregister(name, token.as_deref())),
+            Operation::Unregister { name, token, result } => {
+                *result = Some(self.unregister(name, token.as_deref()))
+            }
             Operation::Whereis { name, result } => {
                 let grant = self.names.get(name).cloned();
-                let (owner, token) = grant.map(|grant| (grant.owner, grant.token.to_string())).unzip();
+                let (owner, token) =
+                    grant.map(|grant| (grant.owner, grant.token.to_string())).unzip();
                 *result = Some(WhereisResult { owner, token });
             }
             Operation::Join { group, member, lease, result } => {
@@ -323,7 +342,8 @@ impl Table {
                 *result = Some(self.leave(group, member, token.as_deref()));
             }
             Operation::Members { group, result } => {
-                let members = self.groups.get(group).map(|members| members.keys().cloned().collect());
+                let members =
+                    self.groups.get(group).map(|members| members.keys().cloned().collect());
                 let members = members.unwrap_or_default();
                 let revision = Some(self.revision);
                 *result = Some(MembersResult { members, twice: BTreeSet::new(), revision });
@@ -331,16 +351,19 @@ impl Table {
             Operation::CreateLease { lease, ttl_ms, result } => {
                 *result = Some(self.create_lease(lease, Duration::from_millis(*ttl_ms), now));
             }
-            Operation::KeepAlive { lease, result, .. } => *result = Some(self.keep_alive(lease, now)),
+            Operation::KeepAlive { lease, result, .. } => {
+                *result = Some(self.keep_alive(lease, now))
+            }
             Operation::Revoke { lease, result } => {
-                *result = Some(match self.leases.get(lease).map(|lease| lease.expires_at.is_some()) {
-                    None => EndResult::Absent,
-                    Some(false) => EndResult::Before,
-                    Some(true) => {
-                        self.end_lease(lease, false);
-                        EndResult::Now
-                    }
-                });
+                *result =
+                    Some(match self.leases.get(lease).map(|lease| lease.expires_at.is_some()) {
+                        None => EndResult::Absent,
+                        Some(false) => EndResult::Before,
+                        Some(true) => {
+                            self.end_lease(lease, false);
+                            EndResult::Now
+                        }
+                    });
             }
             Operation::GuardedWrite { .. }
             | Operation::Watched(_)
@@ -359,7 +382,9 @@ impl Table {
 
     /// Returns whether a lease is alive. Entries without a lease never expire.
     fn is_alive(&self, lease: Option<&str>) -> bool {
-        lease.is_none_or(|lease| self.leases.get(lease).is_some_and(|lease| lease.expires_at.is_some()))
+        lease.is_none_or(|lease| {
+            self.leases.get(lease).is_some_and(|lease| lease.expires_at.is_some())
+        })
     }
 
     /// Adds changes under a new revision.
@@ -385,7 +410,9 @@ impl Table {
             Some(grant) if grant.owner == owner && grant.lease.as_deref() == lease => {
                 RegisterResult::Held { token: grant.token.to_string() }
             }
-            Some(grant) => RegisterResult::Taken { owner: grant.owner.clone(), token: grant.token.to_string() },
+            Some(grant) => {
+                RegisterResult::Taken { owner: grant.owner.clone(), token: grant.token.to_string() }
+            }
             None => {
                 let grant = self.grant(false, name, owner, lease);
                 let token = grant.token.to_string();
@@ -407,23 +434,35 @@ impl Table {
 
     fn join(&mut self, group: &str, member: &str, lease: Option<&str>) -> JoinResult {
         if !self.is_alive(lease) {
-            return JoinResult { token: String::new(), new: false, no_lease: true, revision: Some(self.revision) };
+            return JoinResult {
+                token: String::new(),
+                new: false,
+                no_lease: true,
+                revision: Some(self.revision),
+            };
         }
-        let current = self.groups.get(group).and_then(|members| members.get(member)).map(|grant| grant.token);
+        let current =
+            self.groups.get(group).and_then(|members| members.get(member)).map(|grant| grant.token);
         let token = current.unwrap_or_else(|| {
             let grant = self.grant(true, group, member, lease);
             let token = grant.token;
             self.groups.entry(group.to_owned()).or_default().insert(member.to_owned(), grant);
             token
         });
-        JoinResult { token: token.to_string(), new: current.is_none(), no_lease: false, revision: Some(self.revision) }
+        JoinResult {
+            token: token.to_string(),
+            new: current.is_none(),
+            no_lease: false,
+            revision: Some(self.revision),
+        }
     }
 
     fn leave(&mut self, group: &str, member: &str, token: Option<&str>) -> EndResult {
         let current = self.groups.get(group).and_then(|members| members.get(member));
         let result = self.check_end(current, token);
         if result == EndResult::Now
-            && let Some(grant) = self.groups.get_mut(group).and_then(|members| members.remove(member))
+            && let Some(grant) =
+                self.groups.get_mut(group).and_then(|members| members.remove(member))
         {
             self.record(vec![change(ChangeKind::Ended, group, &grant)]);
         }
@@ -436,7 +475,8 @@ impl Table {
             (None, None) => EndResult::Absent,
             (Some(token), current) if current.as_deref() != Some(token) => {
                 // Tokens are revisions, so every token up to the last revision has been issued.
-                let was_issued = token.parse::<u64>().is_ok_and(|token| (1..=self.revision).contains(&token));
+                let was_issued =
+                    token.parse::<u64>().is_ok_and(|token| (1..=self.revision).contains(&token));
                 if was_issued { EndResult::Before } else { EndResult::Never }
             }
             _ => EndResult::Now,
@@ -457,9 +497,15 @@ impl Table {
             Some(Lease { expires_at: None, .. }) => KeepAliveResult::Ended,
             Some(lease) => {
                 lease.expires_at = Some(now + lease.ttl);
-                let grants = self.names.values().chain(self.groups.values().flat_map(BTreeMap::values));
-                let held = grants.filter(|grant| grant.lease.as_deref() == Some(id)).map(|grant| grant.token);
-                KeepAliveResult::Alive { lost: Vec::new(), digest: Some(TokenDigest::from_iter(held).to_string()) }
+                let grants =
+                    self.names.values().chain(self.groups.values().flat_map(BTreeMap::values));
+                let held = grants
+                    .filter(|grant| grant.lease.as_deref() == Some(id))
+                    .map(|grant| grant.token);
+                KeepAliveResult::Alive {
+                    lost: Vec::new(),
+                    digest: Some(TokenDigest::from_iter(held).to_string()),
+                }
             }
         }
     }
@@ -471,14 +517,17 @@ impl Table {
         let kind = if expired { ChangeKind::Expired } else { ChangeKind::Revoked };
         let is_bound = |grant: &Grant| grant.lease.as_deref() == Some(id);
         let names = self.names.extract_if(.., |_, grant| is_bound(grant));
-        let mut changes = names.map(|(name, grant)| change(kind, &name, &grant)).collect::<Vec<_>>();
+        let mut changes =
+            names.map(|(name, grant)| change(kind, &name, &grant)).collect::<Vec<_>>();
         for (group, members) in &mut self.groups {
             let members = members.extract_if(.., |_, grant| is_bound(grant));
             changes.extend(members.map(|(_, grant)| change(kind, group, &grant)));
         }
         if expired {
-            changes
-                .push(WatchedChange { lease: Some(id.to_owned()), ..WatchedChange::of_kind(ChangeKind::LeaseExpired) });
+            changes.push(WatchedChange {
+                lease: Some(id.to_owned()),
+                ..WatchedChange::of_kind(ChangeKind::LeaseExpired)
+            });
         }
         if !changes.is_empty() {
             self.record(changes);

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use quorate_referee::{
-    FaultState, JudgedRuns, Operation, RunSet, SkippedSystem, Verdict, judge, read_runs, terminal_table, write_report,
+    FaultState, JudgedRuns, Operation, RunSet, SkippedSystem, Verdict, judge, read_runs,
+    terminal_table, write_report,
 };
 use serde_json::Value;
 use test_support::temporary;
@@ -15,7 +16,8 @@ pub const RUNS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/runs");
 /// Returns the runs of `cp` and `ap`, beside a system that was skipped.
 pub fn comparison() -> RunSet {
     let mut set = read_runs(Path::new(RUNS)).expect("the runs can be read");
-    set.skipped.push(SkippedSystem { system: "etcd".to_owned(), why: "it is not installed".to_owned() });
+    set.skipped
+        .push(SkippedSystem { system: "etcd".to_owned(), why: "it is not installed".to_owned() });
     set
 }
 
@@ -32,7 +34,10 @@ pub fn page_and_json(judged: &JudgedRuns) -> (String, Value) {
     let index = write_report(judged, out).expect("it is written");
     assert_eq!(index, out.join("index.html"));
     let json = std::fs::read_to_string(out.join("report.json")).expect("it is there");
-    (std::fs::read_to_string(index).expect("it is there"), serde_json::from_str(&json).expect("it is JSON"))
+    (
+        std::fs::read_to_string(index).expect("it is there"),
+        serde_json::from_str(&json).expect("it is JSON"),
+    )
 }
 
 /// Returns the data of a page.
@@ -51,7 +56,17 @@ pub fn terminal_words(judged: &JudgedRuns) -> String {
 fn the_page_loads_nothing_and_is_small() {
     let (page, _) = page_and_json(judged());
     assert!(page.len() < 5 * 1024 * 1024, "{} bytes", page.len());
-    for load in ["http://", "https://", "src=", "<link", "@import", "url(http", "fetch(", "XMLHttpRequest", "import("] {
+    for load in [
+        "http://",
+        "https://",
+        "src=",
+        "<link",
+        "@import",
+        "url(http",
+        "fetch(",
+        "XMLHttpRequest",
+        "import(",
+    ] {
         assert!(!page.contains(load), "{load}");
     }
     for place in ["/*STYLE*/", "/*SCRIPT*/", "/*DATA*/"] {
@@ -132,7 +147,10 @@ fn the_group_chart_has_what_every_node_showed() {
         for row in nodes {
             let stretches = row.as_array().expect("stretches");
             let ends = |at: usize| stretches[at][1].as_f64().expect("a time");
-            assert!((1..stretches.len()).all(|at| ends(at - 1) <= stretches[at][0].as_f64().expect("a time")));
+            assert!(
+                (1..stretches.len())
+                    .all(|at| ends(at - 1) <= stretches[at][0].as_f64().expect("a time"))
+            );
             assert!(stretches.iter().any(|stretch| stretch[2].as_u64() > Some(0)), "{row}");
         }
     }
@@ -143,7 +161,11 @@ fn a_system_that_met_fewer_faults_is_not_said_to_have_met_all() {
     for (state, spared, words) in [
         (FaultState::Skipped, &["halves", "kill"][..], " ap met none of these faults, answered "),
         (FaultState::Skipped, &["halves"], " ap met only 1 of these 3 faults, answered "),
-        (FaultState::Indeterminate, &["halves"], " ap met only 1 of these 3 faults for certain, answered "),
+        (
+            FaultState::Indeterminate,
+            &["halves"],
+            " ap met only 1 of these 3 faults for certain, answered ",
+        ),
     ] {
         let mut set = comparison();
         for event in &mut set.runs[1].events {
@@ -158,21 +180,30 @@ fn a_system_that_met_fewer_faults_is_not_said_to_have_met_all() {
         assert!(text.contains(words) && text.contains("run in doubt"), "{text}");
         assert_ne!(judged.findings[1].verdict, Verdict::Holds);
         let (page, _) = page_and_json(&judged);
-        assert_eq!(data_in(&page)["first_figures"][0]["values"][1], Value::Null, "ap had no small side");
+        assert_eq!(
+            data_in(&page)["first_figures"][0]["values"][1],
+            Value::Null,
+            "ap had no small side"
+        );
     }
 }
 
 #[test]
 fn promises_that_were_not_tested_are_counted_beside_those_that_were_kept() {
     let mut judged = judge(RunSet { runs: comparison().runs[..1].to_vec(), ..comparison() });
-    judged.findings[0].promises.retain(|promise| promise.counts() && promise.verdict == Verdict::Holds);
+    judged.findings[0]
+        .promises
+        .retain(|promise| promise.counts() && promise.verdict == Verdict::Holds);
     judged.findings[0].verdict = Verdict::Holds;
     let all = judged.findings[0].promises.len();
     assert!(terminal_words(&judged).contains(&format!("✓ all {all} kept")));
     judged.findings[0].promises[0].tested = false;
     assert!(terminal_words(&judged).contains(&format!("✓ {} kept, 1 not tested", all - 1)));
     let (page, _) = page_and_json(&judged);
-    assert_eq!(data_in(&page)["systems"][0]["headline"], "kept every promise that was tested (1 not tested)");
+    assert_eq!(
+        data_in(&page)["systems"][0]["headline"],
+        "kept every promise that was tested (1 not tested)"
+    );
 }
 
 #[test]
@@ -183,7 +214,10 @@ fn a_system_without_a_leader_is_not_said_to_have_lost_it() {
             fault.kind = fault.kind.replace("halves", "isolate-leader");
         }
     }
-    assert!(terminal_words(&judge(set.clone())).starts_with("Three servers, one of them cut off twice, "));
+    assert!(
+        terminal_words(&judge(set.clone()))
+            .starts_with("Three servers, one of them cut off twice, ")
+    );
     set.runs.truncate(1);
     assert!(terminal_words(&judge(set)).starts_with("Three servers, the leader cut off twice, "));
 }

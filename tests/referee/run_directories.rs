@@ -17,8 +17,21 @@ fn printed(done: &Output) -> String {
 #[ignore = "long: two comparisons"]
 fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
     let dir = temporary();
-    let args = ["compare", "--systems", "ap-never-resolves", "--nodes", "3", "--faults", "halves", "--seed", "5"];
-    let done = quorate(&[&args[..], &["--seconds-per-system", "10", "--out", "failed"]].concat(), dir.path());
+    let args = [
+        "compare",
+        "--systems",
+        "ap-never-resolves",
+        "--nodes",
+        "3",
+        "--faults",
+        "halves",
+        "--seed",
+        "5",
+    ];
+    let done = quorate(
+        &[&args[..], &["--seconds-per-system", "10", "--out", "failed"]].concat(),
+        dir.path(),
+    );
     assert_eq!(done.status.code(), Some(1), "{}", printed(&done));
     let kept = dir.path().join("failed");
     for file in ["schedule.json", "index.html", "report.json", "ap-never-resolves/history.ndjson"] {
@@ -28,7 +41,10 @@ fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
     // The same cuts on the system without the flaw.
     let schedule = kept.join("schedule.json");
     let schedule = schedule.to_str().unwrap();
-    let replayed = quorate(&["compare", "--systems", "ap", "--schedule", schedule, "--out", "replayed"], dir.path());
+    let replayed = quorate(
+        &["compare", "--systems", "ap", "--schedule", schedule, "--out", "replayed"],
+        dir.path(),
+    );
     assert_eq!(replayed.status.code(), Some(0), "{}", printed(&replayed));
     let met = |path: &Path| std::fs::read_to_string(path).unwrap();
     assert_eq!(met(&kept.join("schedule.json")), met(&dir.path().join("replayed/schedule.json")));
@@ -37,8 +53,11 @@ fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
 #[test]
 fn an_invalid_schedule_is_refused_before_anything_starts() {
     let dir = temporary();
-    std::fs::write(dir.path().join("old.json"), r#"{"format":1,"seed":1,"nodes":[1],"length_ms":8000,"faults":[]}"#)
-        .unwrap();
+    std::fs::write(
+        dir.path().join("old.json"),
+        r#"{"format":1,"seed":1,"nodes":[1],"length_ms":8000,"faults":[]}"#,
+    )
+    .unwrap();
     let cases = [
         (&["--schedule", "none.json"][..], "cannot read none.json"),
         (&["--schedule", "old.json"], "old.json: its format is 1; this version reads 3"),
@@ -65,10 +84,24 @@ fn a_killed_run_leaves_only_data_and_clean_removes_it() {
         }
         None => (
             "netns",
-            if quorate_referee::internals::systems::disk::missing().is_none() { "disk-full" } else { "halves" },
+            if quorate_referee::internals::systems::disk::missing().is_none() {
+                "disk-full"
+            } else {
+                "halves"
+            },
         ),
     };
-    let args = ["compare", "--systems", "cp", "--nodes", "3", "--seconds-per-system", "18", "--out", "run"];
+    let args = [
+        "compare",
+        "--systems",
+        "cp",
+        "--nodes",
+        "3",
+        "--seconds-per-system",
+        "18",
+        "--out",
+        "run",
+    ];
     let mut killed = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(args)
         .args(["--net", net, "--faults", faults])
@@ -94,7 +127,9 @@ fn a_killed_run_leaves_only_data_and_clean_removes_it() {
     assert_eq!(clean.status.code(), Some(0), "{}", printed(&clean));
     assert!(printed(&clean).contains("run/cp/node-1"), "{}", printed(&clean));
     let left = std::fs::read_dir(run.join("cp")).unwrap().map(|entry| entry.unwrap().path());
-    assert!(left.into_iter().all(|path| path.extension().is_some_and(|extension| extension == "log")));
+    assert!(
+        left.into_iter().all(|path| path.extension().is_some_and(|extension| extension == "log"))
+    );
     let nowhere = quorate(&["clean", "."], dir.path());
     assert_eq!(nowhere.status.code(), Some(64), "{}", printed(&nowhere));
 }

@@ -11,9 +11,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_referee::{
-    Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind, FaultPlan, FaultState,
-    Header, HistoryEvent, Operation, Process, Promises, Reach, RegisterResult, RunRecord, RunnerError, Running,
-    Schedule, Settings, Side, System, SystemClient, Verdict, View, Watcher, compare, judge, run, write_report,
+    Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind,
+    FaultPlan, FaultState, Header, HistoryEvent, Operation, Process, Promises, Reach,
+    RegisterResult, RunRecord, RunnerError, Running, Schedule, Settings, Side, System,
+    SystemClient, Verdict, View, Watcher, compare, judge, run, write_report,
 };
 use test_support::temporary;
 use tokio::sync::watch;
@@ -144,7 +145,11 @@ impl Running for RunningFake {
         self.inner.set_links(links).await
     }
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
-        if self.leaks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
+        if self
+            .leaks
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .is_ok()
+        {
             let fully = self.nodes().into_iter().filter(|peer| *peer != node).collect();
             return Ok(Reach { fully, ..Reach::default() });
         }
@@ -165,7 +170,11 @@ impl Running for RunningFake {
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
         self.inner.view(node, deadline).await
     }
-    async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+    async fn conflicts(
+        &self,
+        node: NodeId,
+        deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>> {
         self.inner.conflicts(node, deadline).await
     }
     async fn watch(
@@ -204,7 +213,12 @@ impl SystemClient for FakeClient {
     }
 }
 
-pub async fn run_on(system: &dyn System, faults: &str, seconds: u64, seed: u64) -> Result<RunRecord, RunnerError> {
+pub async fn run_on(
+    system: &dyn System,
+    faults: &str,
+    seconds: u64,
+    seed: u64,
+) -> Result<RunRecord, RunnerError> {
     let plan = FaultPlan::new(&faults.parse().unwrap(), seconds, 5, seed).unwrap();
     let (_keep, stop) = watch::channel(false);
     run(system, &plan, 5, Settings::default(), stop, &|_| {}).await
@@ -223,7 +237,11 @@ fn assert_well_formed(recorded: &RunRecord) {
         match event.kind {
             EventKind::Invoke => {
                 assert!(event.node.is_some() && event.side.is_some());
-                assert_eq!(open.insert(event.process, event), None, "{event:?} while another call is under way");
+                assert_eq!(
+                    open.insert(event.process, event),
+                    None,
+                    "{event:?} while another call is under way"
+                );
             }
             EventKind::Ok | EventKind::Fail | EventKind::Info => {
                 let invoked = open.remove(&event.process).expect("a completion has its invocation");
@@ -249,14 +267,21 @@ fn faults(recorded: &RunRecord) -> Vec<(u64, bool, FaultState)> {
 async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
     let recorded = run_on(&FakeSystem::default(), "halves", 8, 1).await.unwrap();
     assert_well_formed(&recorded);
-    let unsettled = recorded.warnings.iter().find(|warning| warning.contains("did not show the same"));
+    let unsettled =
+        recorded.warnings.iter().find(|warning| warning.contains("did not show the same"));
     assert_eq!(unsettled, None);
     let by_client = |event: &&HistoryEvent| matches!(event.process, Process::Client(_));
-    let calls = recorded.events.iter().filter(by_client).filter(|event| event.kind == EventKind::Invoke).count();
+    let calls = recorded
+        .events
+        .iter()
+        .filter(by_client)
+        .filter(|event| event.kind == EventKind::Invoke)
+        .count();
     assert!((700..3_000).contains(&calls), "{calls} calls at 200 a second for 7.2 s");
     let done = faults(&recorded);
     let wanted = [1, 2].map(|id| {
-        let of = |begins| [(id, begins, FaultState::Indeterminate), (id, begins, FaultState::Installed)];
+        let of =
+            |begins| [(id, begins, FaultState::Indeterminate), (id, begins, FaultState::Installed)];
         [of(true), of(false)].concat()
     });
     assert_eq!(done, wanted.concat());
@@ -269,7 +294,9 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
     assert_eq!((side(0), side(1)), (3, 2), "once in the minority, once in the majority");
 
     let last_write = recorded.events.iter().rposition(|event| {
-        matches!(event.process, Process::Client(_)) && event.kind == EventKind::Invoke && !event.operation.is_read()
+        matches!(event.process, Process::Client(_))
+            && event.kind == EventKind::Invoke
+            && !event.operation.is_read()
     });
     let after = &recorded.events[last_write.unwrap()..];
     let viewed = after
@@ -278,12 +305,13 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
         .filter_map(|e| e.node);
     assert_eq!(viewed.collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3, 4, 5]));
     let name = |event: &HistoryEvent| match &event.operation {
-        Operation::Register { name, .. } | Operation::Unregister { name, .. } | Operation::Whereis { name, .. } => {
-            Some(name.clone())
-        }
+        Operation::Register { name, .. }
+        | Operation::Unregister { name, .. }
+        | Operation::Whereis { name, .. } => Some(name.clone()),
         _ => None,
     };
-    let read = after.iter().filter(|e| e.kind == EventKind::Ok && e.operation.is_read()).filter_map(name);
+    let read =
+        after.iter().filter(|e| e.kind == EventKind::Ok && e.operation.is_read()).filter_map(name);
     let read = read.collect::<BTreeSet<_>>();
     let used = recorded.events.iter().filter_map(name).collect::<BTreeSet<_>>();
     assert_eq!(used.difference(&read).collect::<Vec<_>>(), Vec::<&String>::new());
@@ -295,7 +323,9 @@ async fn each_partition_has_names_that_both_sides_registered() {
     for (fault, suffix) in recorded.schedule.faults.iter().zip(["", "-2"]) {
         let in_force = recorded.events.iter().find(|event| match &event.operation {
             Operation::Fault(injected) => {
-                injected.id == fault.id && injected.begins && injected.state == FaultState::Installed
+                injected.id == fault.id
+                    && injected.begins
+                    && injected.state == FaultState::Installed
             }
             _ => false,
         });
@@ -305,7 +335,9 @@ async fn each_partition_has_names_that_both_sides_registered() {
             let name = format!("{role}{suffix}");
             let asked = recorded.events.iter().filter(|event| event.kind == EventKind::Invoke);
             let asked = asked.filter_map(|event| match &event.operation {
-                Operation::Register { name: of, owner, .. } if *of == name && first_second.contains(&event.time) => {
+                Operation::Register { name: of, owner, .. }
+                    if *of == name && first_second.contains(&event.time) =>
+                {
                     Some((owner.as_str(), event.side.unwrap()))
                 }
                 _ => None,
@@ -326,10 +358,14 @@ async fn the_minority_reads_every_contested_name_although_its_writes_block() {
     let recorded = run(&fake, &plan, 5, settings, stop, &|_| {}).await.unwrap();
     assert_well_formed(&recorded);
     let invoked = recorded.events.iter().filter(|event| event.kind == EventKind::Invoke);
-    let in_minority = invoked.filter(|event| event.side == Some(Side::Minority)).collect::<Vec<_>>();
+    let in_minority =
+        invoked.filter(|event| event.side == Some(Side::Minority)).collect::<Vec<_>>();
     for name in ["scheduler", "mailer", "cleaner", "indexer"] {
         let read = Operation::Whereis { name: name.to_owned(), result: None };
-        assert!(in_minority.iter().any(|event| event.operation == read), "the minority never reads {name}");
+        assert!(
+            in_minority.iter().any(|event| event.operation == read),
+            "the minority never reads {name}"
+        );
     }
 }
 
@@ -338,7 +374,10 @@ async fn a_client_without_an_answer_continues_under_a_new_process_number() {
     let fake = FakeSystem { unknown_every: 7, ..FakeSystem::default() };
     let recorded = run_on(&fake, "none", 8, 3).await.unwrap();
     assert_well_formed(&recorded);
-    let unknown = recorded.events.iter().filter(|event| event.kind == EventKind::Info && event.error.is_some());
+    let unknown = recorded
+        .events
+        .iter()
+        .filter(|event| event.kind == EventKind::Info && event.error.is_some());
     let retired = unknown.map(|event| match event.process {
         Process::Client(id) => id,
         other => panic!("{other:?}"),
@@ -346,7 +385,9 @@ async fn a_client_without_an_answer_continues_under_a_new_process_number() {
     let retired = retired.collect::<Vec<_>>();
     assert!(retired.len() > 20, "{}", retired.len());
     let seen = recorded.events.iter().map(|event| event.process).collect::<BTreeSet<_>>();
-    let next = retired.iter().filter(|id| seen.contains(&Process::Client(*id + recorded.header.concurrency)));
+    let next = retired
+        .iter()
+        .filter(|id| seen.contains(&Process::Client(*id + recorded.header.concurrency)));
     // The last call of each of the 15 clients may have no successor.
     assert!(next.count() + 15 >= retired.len());
 }
@@ -365,7 +406,9 @@ async fn stopped_nodes_are_marked_and_come_back() {
 /// Returns the leader and the nodes of each fault that was installed.
 fn targets(recorded: &RunRecord) -> Vec<(Option<NodeId>, Vec<NodeId>)> {
     let installed = recorded.events.iter().filter_map(|event| match &event.operation {
-        Operation::Fault(fault) if fault.begins && fault.state == FaultState::Installed => Some(fault),
+        Operation::Fault(fault) if fault.begins && fault.state == FaultState::Installed => {
+            Some(fault)
+        }
         _ => None,
     });
     installed.map(|fault| (fault.leader, fault.nodes.clone())).collect()
@@ -377,8 +420,11 @@ async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same
     assert_eq!(targets(&first), [(Some(2), vec![2]), (Some(2), vec![2])]);
     let (_keep, stop) = watch::channel(false);
     let plan = first.schedule.clone().into();
-    let [other, undecided] = [Some(5), None].map(|leader| FakeSystem { leader, ..FakeSystem::default() });
-    let repeat = async |system: &dyn System| run(system, &plan, 5, Settings::default(), stop.clone(), &|_| {}).await;
+    let [other, undecided] =
+        [Some(5), None].map(|leader| FakeSystem { leader, ..FakeSystem::default() });
+    let repeat = async |system: &dyn System| {
+        run(system, &plan, 5, Settings::default(), stop.clone(), &|_| {}).await
+    };
     let runs = tokio::try_join!(repeat(&other), repeat(&undecided), repeat(&Reference)).unwrap();
     for (recorded, leader, node) in [(runs.0, Some(5), 5), (runs.1, None, 2), (runs.2, None, 2)] {
         assert_eq!(targets(&recorded), [(leader, vec![node]), (leader, vec![node])]);
@@ -396,8 +442,10 @@ async fn a_cut_that_cannot_be_made_is_the_referees_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn a_heal_that_fails_at_first_is_tried_again() {
-    let fake =
-        FakeSystem { cut: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) }, ..FakeSystem::default() };
+    let fake = FakeSystem {
+        cut: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) },
+        ..FakeSystem::default()
+    };
     let recorded = run_on(&fake, "halves", 8, 7).await.unwrap();
     assert_eq!(faults(&recorded).last(), Some(&(2, false, FaultState::Installed)));
 }
@@ -407,7 +455,10 @@ async fn a_cut_that_leaks_is_indeterminate() {
     let fake = FakeSystem { leaks: usize::MAX, ..FakeSystem::default() };
     let recorded = run_on(&fake, "halves", 8, 8).await.unwrap();
     for id in [1, 2] {
-        let last = faults(&recorded).into_iter().rfind(|(fault, begins, _)| *fault == id && *begins).unwrap();
+        let last = faults(&recorded)
+            .into_iter()
+            .rfind(|(fault, begins, _)| *fault == id && *begins)
+            .unwrap();
         assert_eq!(last.2, FaultState::Indeterminate);
     }
     let probed = recorded.events.iter().filter_map(|event| match event.operation {
@@ -420,10 +471,14 @@ async fn a_cut_that_leaks_is_indeterminate() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cut_that_leaks_at_first_is_in_force_only_from_the_probe_that_confirms_it() {
-    let recorded = run_on(&FakeSystem { leaks: 5, ..FakeSystem::default() }, "halves", 8, 8).await.unwrap();
-    let probe = recorded.events.iter().position(|event| matches!(event.operation, Operation::Probe { .. }));
+    let recorded =
+        run_on(&FakeSystem { leaks: 5, ..FakeSystem::default() }, "halves", 8, 8).await.unwrap();
+    let probe =
+        recorded.events.iter().position(|event| matches!(event.operation, Operation::Probe { .. }));
     let is_installed = |event: &HistoryEvent| match &event.operation {
-        Operation::Fault(fault) => fault.id == 1 && fault.begins && fault.state == FaultState::Installed,
+        Operation::Fault(fault) => {
+            fault.id == 1 && fault.begins && fault.state == FaultState::Installed
+        }
         _ => false,
     };
     assert!(recorded.events.iter().rposition(is_installed) > probe);
@@ -491,7 +546,8 @@ async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_histor
     let mut lines = history.lines();
     let header: Header = serde_json::from_str(lines.next().unwrap()).unwrap();
     assert_eq!(header.schedule, schedule.hash());
-    let events = lines.map(|line| serde_json::from_str::<HistoryEvent>(line).unwrap()).collect::<Vec<_>>();
+    let events =
+        lines.map(|line| serde_json::from_str::<HistoryEvent>(line).unwrap()).collect::<Vec<_>>();
     assert_eq!(events, judged.set.runs[0].events);
 }
 
@@ -499,7 +555,10 @@ async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_histor
 async fn a_fault_that_had_no_effect_is_not_a_pass() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
-    let leaky = Entrant { system: Box::new(FakeSystem { leaks: usize::MAX, ..FakeSystem::default() }), decides: true };
+    let leaky = Entrant {
+        system: Box::new(FakeSystem { leaks: usize::MAX, ..FakeSystem::default() }),
+        decides: true,
+    };
     let leaky = Comparison { entrants: vec![leaky], ..comparison(out.path(), "halves") };
     let judged = judge(compare(leaky, stop, &|_, _| {}).await.unwrap());
     assert_eq!(judged.verdict(), Some(Verdict::Unknown));
@@ -509,7 +568,10 @@ async fn a_fault_that_had_no_effect_is_not_a_pass() {
 async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the_others() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
-    let fake = FakeSystem { missing: Some("no such program: apt-get install odd"), ..FakeSystem::default() };
+    let fake = FakeSystem {
+        missing: Some("no such program: apt-get install odd"),
+        ..FakeSystem::default()
+    };
     let broken = FakeSystem { cut: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
     let mut wanted = comparison(out.path(), "halves");
     wanted.entrants.insert(0, Entrant { system: Box::new(fake), decides: false });
@@ -531,7 +593,12 @@ async fn a_fault_that_a_system_cannot_have_is_skipped_and_says_why() {
     let fake = Comparison { entrants: vec![fake], ..comparison(out.path(), "halves") };
     let judged = judge(compare(fake, stop, &|_, _| {}).await.unwrap());
     let found = &judged.findings[0];
-    assert!(found.faults.iter().all(|fault| fault.state == FaultState::Skipped && fault.detail == "needs --net netns"));
+    assert!(
+        found
+            .faults
+            .iter()
+            .all(|fault| fault.state == FaultState::Skipped && fault.detail == "needs --net netns")
+    );
     assert_eq!(found.faults.len(), 2);
     assert_eq!(found.verdict, Verdict::Unknown);
     assert_eq!(found.doubts, ["the fault halves was never installed: needs --net netns"]);

@@ -14,19 +14,32 @@ use crate::comparison::by_program;
 
 /// Returns the exit code and all output of `quorate check`.
 fn check(args: &[&Path]) -> (Option<i32>, String) {
-    let done = Command::new(env!("CARGO_BIN_EXE_quorate")).arg("check").args(args).output().unwrap();
-    let printed = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let done =
+        Command::new(env!("CARGO_BIN_EXE_quorate")).arg("check").args(args).output().unwrap();
+    let printed = format!(
+        "{}{}",
+        String::from_utf8_lossy(&done.stdout),
+        String::from_utf8_lossy(&done.stderr)
+    );
     (done.status.code(), printed.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 /// Copies a real history into `run`, with changed lines. Returns the system's directory.
 fn copy(run: &Path, system: &str, change: impl FnOnce(&mut Vec<Value>)) -> PathBuf {
-    let real = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/runs").join(system).join("history.ndjson");
-    let mut lines = fs::read_to_string(real).unwrap().lines().map(|line| line.parse().unwrap()).collect();
+    let real = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/runs")
+        .join(system)
+        .join("history.ndjson");
+    let mut lines =
+        fs::read_to_string(real).unwrap().lines().map(|line| line.parse().unwrap()).collect();
     change(&mut lines);
     let dir = run.join(system);
     fs::create_dir_all(&dir).unwrap();
-    fs::write(dir.join("history.ndjson"), lines.iter().map(|line| format!("{line}\n")).collect::<String>()).unwrap();
+    fs::write(
+        dir.join("history.ndjson"),
+        lines.iter().map(|line| format!("{line}\n")).collect::<String>(),
+    )
+    .unwrap();
     dir
 }
 
@@ -34,7 +47,8 @@ fn copy(run: &Path, system: &str, change: impl FnOnce(&mut Vec<Value>)) -> PathB
 fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
     let out = temporary();
     let again = temporary();
-    let args = ["--systems", "ap,caspaxos", "--nodes", "3", "--seconds-per-system", "8", "--rate", "50"];
+    let args =
+        ["--systems", "ap,caspaxos", "--nodes", "3", "--seconds-per-system", "8", "--rate", "50"];
     let (code, _, printed) = by_program(out.path(), &args);
     for system in ["ap", "caspaxos"] {
         fs::create_dir(again.path().join(system)).unwrap();
@@ -43,7 +57,10 @@ fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
     }
     assert_eq!(check(&[again.path()]).0, code, "{printed}");
     for file in ["index.html", "report.json"] {
-        assert!(fs::read(out.path().join(file)).unwrap() == fs::read(again.path().join(file)).unwrap(), "{file}");
+        assert!(
+            fs::read(out.path().join(file)).unwrap() == fs::read(again.path().join(file)).unwrap(),
+            "{file}"
+        );
     }
 }
 
@@ -53,7 +70,10 @@ fn a_saved_run_of_ap_holds_until_its_conflict_records_are_removed() {
     let (code, printed) = check(&[&copy(run.path(), "ap", |_| {})]);
     assert_eq!(code, Some(0), "{printed}");
     let forget = |lines: &mut Vec<Value>| {
-        lines.iter_mut().filter(|line| line["f"] == "conflicts").for_each(|line| line["value"]["records"] = json!([]));
+        lines
+            .iter_mut()
+            .filter(|line| line["f"] == "conflicts")
+            .for_each(|line| line["value"]["records"] = json!([]));
     };
     let (code, printed) = check(&[&copy(run.path(), "ap", forget)]);
     assert!(code == Some(1) && printed.contains("One conflict record for each loser"), "{printed}");
@@ -62,14 +82,16 @@ fn a_saved_run_of_ap_holds_until_its_conflict_records_are_removed() {
 #[test]
 fn lines_that_are_removed_by_hand_leave_the_others_readable() {
     let run = temporary();
-    let (code, printed) = check(&[&copy(run.path(), "cp", |lines| lines.retain(|line| line["f"] != "whereis"))]);
+    let (code, printed) =
+        check(&[&copy(run.path(), "cp", |lines| lines.retain(|line| line["f"] != "whereis"))]);
     assert_eq!(code, Some(0), "{printed}");
 }
 
 #[test]
 fn a_history_that_was_cut_short_is_no_pass() {
     let run = temporary();
-    let (code, printed) = check(&[&copy(run.path(), "cp", |lines| lines.truncate(lines.len() - 1))]);
+    let (code, printed) =
+        check(&[&copy(run.path(), "cp", |lines| lines.truncate(lines.len() - 1))]);
     assert!(code == Some(2) && printed.contains("before the end of the run"), "{printed}");
 }
 
@@ -89,7 +111,10 @@ fn a_run_that_cannot_be_read_gets_the_line_and_no_verdict() {
         (|lines| lines[0]["format"] = json!(7), "line 1: this is format 7"),
         (|lines| lines[9]["f"] = json!("dance"), "line 10: this is no event"),
         (|lines| lines[99]["time"] = json!(0), "line 100: its time is before"),
-        (|lines| lines[99]["time"] = json!(u64::MAX), "line 100: its time, in nanoseconds, is more than a day"),
+        (
+            |lines| lines[99]["time"] = json!(u64::MAX),
+            "line 100: its time, in nanoseconds, is more than a day",
+        ),
     ];
     let run = temporary();
     let (code, printed) = check(&[run.path()]);
@@ -108,15 +133,22 @@ fn a_run_that_cannot_be_read_gets_the_line_and_no_verdict() {
 fn spoil(value: &mut Value, chance: &mut StdRng) {
     match value {
         Value::Object(fields) => {
-            let spoilable =
-                fields.iter_mut().filter(|(name, _)| !["f", "type", "time", "process"].contains(&name.as_str()));
-            if let Some(inner) = spoilable.map(|(_, inner)| inner).collect::<Vec<_>>().choose_mut(chance) {
+            let spoilable = fields
+                .iter_mut()
+                .filter(|(name, _)| !["f", "type", "time", "process"].contains(&name.as_str()));
+            if let Some(inner) =
+                spoilable.map(|(_, inner)| inner).collect::<Vec<_>>().choose_mut(chance)
+            {
                 spoil(inner, chance);
             }
         }
-        Value::Array(items) => items.choose_mut(chance).into_iter().for_each(|item| spoil(item, chance)),
+        Value::Array(items) => {
+            items.choose_mut(chance).into_iter().for_each(|item| spoil(item, chance))
+        }
         Value::Number(_) => *value = json!([0, 1, 7, 1 << 40, u64::MAX][chance.random_range(0..5)]),
-        Value::String(_) => *value = json!(["", "1", "18446744073709551615", "job-1"][chance.random_range(0..4)]),
+        Value::String(_) => {
+            *value = json!(["", "1", "18446744073709551615", "job-1"][chance.random_range(0..4)])
+        }
         Value::Bool(truth) => *truth = !*truth,
         Value::Null => {}
     }
@@ -137,7 +169,8 @@ fn no_history_however_odd_makes_the_judge_panic() {
                 if chance.random_ratio(1, 8) {
                     spoil(if is_call { &mut line["value"]["result"] } else { line }, &mut chance);
                 }
-                let is_readable = serde_json::from_value::<quorate_referee::HistoryEvent>(line.clone()).is_ok();
+                let is_readable =
+                    serde_json::from_value::<quorate_referee::HistoryEvent>(line.clone()).is_ok();
                 if !is_readable || line["f"] == "stall" {
                     *line = before;
                 }

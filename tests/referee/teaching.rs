@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    BrokenLinks, Completion, Findings, HistoryEvent, Operation, RegisterResult, Running, TestEnvironment,
-    WhereisResult, system_named,
+    BrokenLinks, Completion, Findings, HistoryEvent, Operation, RegisterResult, Running,
+    TestEnvironment, WhereisResult, system_named,
 };
 use test_support::temporary;
 use tokio::time::Instant;
@@ -19,10 +19,17 @@ async fn call(running: &dyn Running, node: u64, operation: Operation) -> Complet
 
 /// Returns "ok" if the name was granted, and "failed" or "unknown".
 async fn register(running: &dyn Running, node: u64, name: &str) -> &'static str {
-    let operation =
-        Operation::Register { name: name.to_owned(), owner: format!("{name}'s"), lease: None, result: None };
+    let operation = Operation::Register {
+        name: name.to_owned(),
+        owner: format!("{name}'s"),
+        lease: None,
+        result: None,
+    };
     match call(running, node, operation).await {
-        Completion::Ok(Operation::Register { result: Some(RegisterResult::Granted { .. }), .. }) => "ok",
+        Completion::Ok(Operation::Register {
+            result: Some(RegisterResult::Granted { .. }),
+            ..
+        }) => "ok",
         Completion::Fail(_) => "failed",
         Completion::Info(_) => "unknown",
         other => panic!("{other:?}"),
@@ -32,7 +39,10 @@ async fn register(running: &dyn Running, node: u64, name: &str) -> &'static str 
 /// Returns "held", "free" or "locked".
 async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
     match call(running, node, Operation::Whereis { name: name.to_owned(), result: None }).await {
-        Completion::Ok(Operation::Whereis { result: Some(WhereisResult { owner: Some(_), .. }), .. }) => "held",
+        Completion::Ok(Operation::Whereis {
+            result: Some(WhereisResult { owner: Some(_), .. }),
+            ..
+        }) => "held",
         Completion::Ok(_) => "free",
         Completion::Fail(why) if why.contains("locked") => "locked",
         other => panic!("{other:?}"),
@@ -41,18 +51,31 @@ async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
 
 /// Registers four names at node 1 as it is cut off from nodes 2 and 3. The first registration gets
 /// one message through, the second two, and so on.
-async fn cut_half_way(system: &str, answers: [&str; 4], on_the_other_side: [&str; 4], after_the_heal: [&str; 4]) {
+async fn cut_half_way(
+    system: &str,
+    answers: [&str; 4],
+    on_the_other_side: [&str; 4],
+    after_the_heal: [&str; 4],
+) {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let environment = TestEnvironment::new(env!("CARGO_BIN_EXE_quorate").into(), "none".into());
     let running = system_named(system, &environment).unwrap().start(3, 0).await.unwrap();
     let running = &*running;
-    let links = BrokenLinks { cut: BTreeSet::from([(1, 2), (2, 1), (1, 3), (3, 1)]), ..BrokenLinks::default() };
+    let links = BrokenLinks {
+        cut: BTreeSet::from([(1, 2), (2, 1), (1, 3), (3, 1)]),
+        ..BrokenLinks::default()
+    };
     let registered = async |at: usize| {
         tokio::time::sleep(Duration::from_millis(20 * (at as u64 + 1))).await;
         register(running, 1, NAMES[at]).await
     };
-    let (cut, a, b, c, d) =
-        tokio::join!(running.set_links(&links), registered(0), registered(1), registered(2), registered(3));
+    let (cut, a, b, c, d) = tokio::join!(
+        running.set_links(&links),
+        registered(0),
+        registered(1),
+        registered(2),
+        registered(3)
+    );
     cut.unwrap();
     assert_eq!([a, b, c, d], answers, "{system}: node 1's answers");
     let seen = async || {
@@ -65,10 +88,17 @@ async fn cut_half_way(system: &str, answers: [&str; 4], on_the_other_side: [&str
     assert_eq!(seen().await, after_the_heal, "{system}: node 2, after the heal");
     let node_1 = [whereis(running, 1, "a").await, whereis(running, 1, "b").await];
     let facts = running.facts().await.unwrap();
-    let (_, second) = facts.iter().find(|(what, _)| what == "registration of b by b's").expect("it was interrupted");
+    let (_, second) = facts
+        .iter()
+        .find(|(what, _)| what == "registration of b by b's")
+        .expect("it was interrupted");
     assert!(second.contains("after message 2, so message 3 ("), "{second}");
     let split = system == "3pc";
-    assert_eq!(node_1, ["free", if split { "held" } else { after_the_heal[1] }], "{system}: node 1, after the heal");
+    assert_eq!(
+        node_1,
+        ["free", if split { "held" } else { after_the_heal[1] }],
+        "{system}: node 1, after the heal"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,7 +110,8 @@ async fn caspaxos_finishes_what_a_cut_left_half_way_or_overwrites_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_phase_commit_keeps_names_locked_until_the_heal() {
     let during = ["locked", "locked", "held", "held"];
-    cut_half_way("2pc", ["failed", "ok", "ok", "ok"], during, ["free", "held", "held", "held"]).await;
+    cut_half_way("2pc", ["failed", "ok", "ok", "ok"], during, ["free", "held", "held", "held"])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,12 +128,21 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     let args = ["--systems", "cp,ap,caspaxos,2pc,3pc", "--seconds-per-system", "12", "--seed", "1"];
     let (code, report, printed) = by_program(&out, &args);
     assert_eq!(code, Some(0), "{printed}");
-    let verdicts = report["systems"].as_array().unwrap().iter().map(|found| found["verdict"].as_str().unwrap());
-    assert_eq!(verdicts.collect::<Vec<_>>(), ["holds", "holds", "holds", "holds", "violated"], "{printed}");
+    let verdicts = report["systems"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|found| found["verdict"].as_str().unwrap());
+    assert_eq!(
+        verdicts.collect::<Vec<_>>(),
+        ["holds", "holds", "holds", "holds", "violated"],
+        "{printed}"
+    );
     // In the terminal, lines can break between any two words.
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
-        " caspaxos kept working where it had a majority, served no call on the small side, and no name had two owners.",
+        " caspaxos kept working where it had a majority, served no call on the small side, and no \
+         name had two owners.",
         " ap answered every call, ",
         " 2pc blocked new writes on both sides, and no name had two owners.",
         " 3pc blocked new writes on both sides, ",
@@ -117,31 +157,46 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     // While the network is cut, each side registers `scheduler`. After the heal anybody may get it.
     let owners = |system: &str| {
         let history = std::fs::read_to_string(out.join(system).join("history.ndjson")).unwrap();
-        let events = history.lines().skip(1).map(|line| serde_json::from_str::<HistoryEvent>(line).unwrap());
-        let is_heal = |event: &HistoryEvent| matches!(&event.operation, Operation::Fault(fault) if !fault.begins);
-        let granted = events.take_while(|event| !is_heal(event)).filter_map(|event| match event.operation {
-            Operation::Register { name, owner, result: Some(RegisterResult::Granted { .. }), .. }
-                if name == "scheduler" =>
-            {
-                Some(owner)
-            }
-            _ => None,
-        });
+        let events =
+            history.lines().skip(1).map(|line| serde_json::from_str::<HistoryEvent>(line).unwrap());
+        let is_heal = |event: &HistoryEvent| {
+            matches!(
+                &event.operation,
+                Operation::Fault(fault) if !fault.begins
+            )
+        };
+        let granted =
+            events.take_while(|event| !is_heal(event)).filter_map(|event| match event.operation {
+                Operation::Register {
+                    name,
+                    owner,
+                    result: Some(RegisterResult::Granted { .. }),
+                    ..
+                } if name == "scheduler" => Some(owner),
+                _ => None,
+            });
         granted.collect::<BTreeSet<_>>().len()
     };
     assert_eq!(["ap", "2pc", "3pc"].map(owners), [2, 0, 0], "{printed}");
 }
 
-async fn judged(system: &'static [&'static str], faults: &'static str, seconds: u64, seed: u64) -> Findings {
+async fn judged(
+    system: &'static [&'static str],
+    faults: &'static str,
+    seconds: u64,
+    seed: u64,
+) -> Findings {
     Run { systems: system, nodes: 5, seconds, faults, seed }.judged().await.0.remove(0)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: whole comparisons"]
 async fn caspaxos_keeps_its_promises_through_every_fault_that_it_can_have() {
-    for (faults, seconds) in
-        [("halves,isolate-leader,ring,bridge,oneway", 40), ("flap,drop-response", 24), ("kill,kill-all,pause", 24)]
-    {
+    for (faults, seconds) in [
+        ("halves,isolate-leader,ring,bridge,oneway", 40),
+        ("flap,drop-response", 24),
+        ("kill,kill-all,pause", 24),
+    ] {
         let found = judged(&["caspaxos"], faults, seconds, 2).await;
         assert_eq!(found.verdict, Holds, "{faults}: {}", shown(&found));
     }
@@ -156,7 +211,10 @@ async fn without_a_cut_every_model_keeps_the_promises_of_cp() {
         for id in ["linearizable-names", "one-owner", "nothing-lost", "agreement"] {
             assert_eq!(verdict_on(&found, id), Holds, "{id}: {}", shown(&found));
         }
-        assert_eq!((found.duplicates.names, found.conflicts.records, found.interrupted.len()), (0, 0, 0));
+        assert_eq!(
+            (found.duplicates.names, found.conflicts.records, found.interrupted.len()),
+            (0, 0, 0)
+        );
     }
 }
 
@@ -165,6 +223,11 @@ async fn without_a_cut_every_model_keeps_the_promises_of_cp() {
 async fn three_phase_commit_is_convicted_by_every_partition() {
     for seed in 3..6 {
         let found = judged(&["3pc"], "halves", 8, seed).await;
-        assert_eq!(verdict_on(&found, "linearizable-names"), Violated, "seed {seed}: {}", shown(&found));
+        assert_eq!(
+            verdict_on(&found, "linearizable-names"),
+            Violated,
+            "seed {seed}: {}",
+            shown(&found)
+        );
     }
 }

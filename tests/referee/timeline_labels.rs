@@ -17,11 +17,17 @@ fn ending(to: u32, tail: u32) -> Value {
     json!({
         "to": to,
         "rows": [
-            { "name": "server 1", "side": "small side", "bars": bars(json!({ "from": healed, "to": to, "owner": "carol" })) },
+            {
+                "name": "server 1",
+                "side": "small side",
+                "bars": bars(json!({ "from": healed, "to": to, "owner": "carol" })),
+            },
             {
                 "name": "server 2",
                 "side": "large side",
-                "bars": bars(json!({ "from": healed, "to": to, "kind": "silent", "text": "no leader yet" })),
+                "bars": bars(
+                    json!({ "from": healed, "to": to, "kind": "silent", "text": "no leader yet" }),
+                ),
             },
         ],
         "cuts": [{ "from": cut, "to": healed, "text": "no connection" }],
@@ -38,18 +44,35 @@ async fn the_last_labels_are_whole_at_any_width_and_after_any_time() {
     let page = dir.path().join("index.html");
     let style = web::STYLE;
     let script = web::bundle(&[web::TIMELINE]);
-    std::fs::write(&page, format!("<!doctype html><style>{style}</style><script>{script}</script><body>")).unwrap();
+    std::fs::write(
+        &page,
+        format!("<!doctype html><style>{style}</style><script>{script}</script><body>"),
+    )
+    .unwrap();
     let Some(browser) = Browser::open(&page, &[]).await else { return };
-    let endings = [12_000, 25_000, 120_000, 3_600_000].map(|to| [1, 300, 4_000].map(|tail| ending(to, tail)));
-    let draw = "(data) => createTimeline(document.body.appendChild(document.createElement('div')), data)";
+    let endings =
+        [12_000, 25_000, 120_000, 3_600_000].map(|to| [1, 300, 4_000].map(|tail| ending(to, tail)));
+    let draw =
+        "(data) => createTimeline(document.body.appendChild(document.createElement('div')), data)";
     browser.eval(&format!("{}.flat().map({draw}).length", json!(endings))).await;
     for width in WIDTHS {
         browser.set_width(width).await;
         assert_eq!(browser.broken_labels().await, Vec::<String>::new(), "at {width} pixels");
         // A hidden label is not cut off either.
         let shown = browser.eval("document.body.innerText").await;
-        for label in ["alice keeps it", "two owners, 4.0 s", "carol", "no leader yet", "no connection", "small side"] {
-            assert_eq!(shown.as_str().unwrap().matches(label).count(), 12, "{label} at {width} pixels");
+        for label in [
+            "alice keeps it",
+            "two owners, 4.0 s",
+            "carol",
+            "no leader yet",
+            "no connection",
+            "small side",
+        ] {
+            assert_eq!(
+                shown.as_str().unwrap().matches(label).count(),
+                12,
+                "{label} at {width} pixels"
+            );
         }
     }
     // Control: a label that is cut off is found.
@@ -65,8 +88,14 @@ async fn no_label_of_the_first_screen_is_cut_off() {
     for range in ["around the cut", "the whole run"] {
         for width in WIDTHS {
             browser.set_width(width).await;
-            assert_eq!(browser.broken_labels().await, Vec::<String>::new(), "{range}, at {width} pixels");
-            let shown = browser.eval("document.getElementById('owners').innerText.includes('two owners')").await;
+            assert_eq!(
+                browser.broken_labels().await,
+                Vec::<String>::new(),
+                "{range}, at {width} pixels"
+            );
+            let shown = browser
+                .eval("document.getElementById('owners').innerText.includes('two owners')")
+                .await;
             assert_eq!(shown, json!(true), "{range}, at {width} pixels");
         }
         browser.click("#all-time").await;

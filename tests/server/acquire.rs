@@ -16,7 +16,13 @@ struct Api {
 impl Api {
     fn send(self, method: &str, path: &str, body: &str) -> Answer {
         let separator = if path.contains('?') { '&' } else { '?' };
-        http(self.port, method, &format!("/v1/{}/{path}{separator}timeout_ms=20000", self.mode), body).unwrap()
+        http(
+            self.port,
+            method,
+            &format!("/v1/{}/{path}{separator}timeout_ms=20000", self.mode),
+            body,
+        )
+        .unwrap()
     }
 
     fn leases(self) -> Vec<Value> {
@@ -25,12 +31,16 @@ impl Api {
     }
 
     fn keep_alive(self, entry: &Value) -> u16 {
-        let path = format!("leases/{}/keepalive?token={}", text(&entry["lease"]), text(&entry["token"]));
+        let path =
+            format!("leases/{}/keepalive?token={}", text(&entry["lease"]), text(&entry["token"]));
         self.send("POST", &path, "").status
     }
 
     fn revoke(self, entry: &Value) {
-        assert_eq!(self.send("DELETE", &format!("leases/{}", text(&entry["lease"])), "").status, 200);
+        assert_eq!(
+            self.send("DELETE", &format!("leases/{}", text(&entry["lease"])), "").status,
+            200
+        );
     }
 }
 
@@ -50,11 +60,14 @@ fn one_of_many_identical_requests_wins_and_the_others_leave_no_lease() {
     let nodes = Nodes::start(3, &[]);
     // In `ap`, different servers may each grant a name.
     for (mode, servers) in [("cp", 3), ("ap", 1)] {
-        let apis = Vec::from_iter((0..12).map(|at| Api { port: nodes.http_port(at % servers), mode }));
+        let apis =
+            Vec::from_iter((0..12).map(|at| Api { port: nodes.http_port(at % servers), mode }));
         for _ in 0..3 {
-            let start = |&api: &Api| std::thread::spawn(move || api.send("PUT", "names/job", CANDIDATE));
+            let start =
+                |&api: &Api| std::thread::spawn(move || api.send("PUT", "names/job", CANDIDATE));
             let requests = Vec::from_iter(apis.iter().map(start));
-            let mut responses = Vec::from_iter(requests.into_iter().map(|request| request.join().unwrap()));
+            let mut responses =
+                Vec::from_iter(requests.into_iter().map(|request| request.join().unwrap()));
             responses.retain(|response| response.status != 409);
             assert!(matches!(responses[..], [Answer { status: 201, .. }]), "{responses:?}");
 
@@ -74,7 +87,10 @@ fn a_candidate_that_polls_writes_nothing() {
         let before = revision();
 
         let problem = api.send("PUT", "names/job", CANDIDATE).json();
-        assert_eq!((text(&problem["code"]), text(&problem["outcome"])), ("name_taken", "not_applied"));
+        assert_eq!(
+            (text(&problem["code"]), text(&problem["outcome"])),
+            ("name_taken", "not_applied")
+        );
         assert_eq!(problem["current"], winner);
         assert_eq!(revision(), before);
     });

@@ -26,7 +26,8 @@ const RESOLVER: &str = r#"
 #include <string.h>
 #include <unistd.h>
 typedef int lookup(const char *, const char *, const struct addrinfo *, struct addrinfo **);
-int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints, struct addrinfo **found) {
+int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints,
+                struct addrinfo **found) {
     lookup *real = (lookup *)dlsym(RTLD_NEXT, "getaddrinfo");
     if (!name || strcmp(name, "registry") != 0) return real(name, port, hints, found);
     FILE *file = fopen(getenv("ADDRESSES"), "r");
@@ -47,7 +48,14 @@ impl Resolver {
         let resolver = Self(temporary());
         fs::write(resolver.file("resolver.c"), RESOLVER).unwrap();
         let mut compiler = Command::new("cc");
-        compiler.current_dir(resolver.0.path()).args(["-shared", "-fPIC", "-o", "resolver.so", "resolver.c", "-ldl"]);
+        compiler.current_dir(resolver.0.path()).args([
+            "-shared",
+            "-fPIC",
+            "-o",
+            "resolver.so",
+            "resolver.c",
+            "-ldl",
+        ]);
         let Ok(built) = compiler.output() else {
             skipped("no C compiler is here");
             return None;
@@ -72,7 +80,11 @@ impl Resolver {
 
     fn command(&self, endpoints: &str, args: &[&str]) -> Command {
         let mut command = Command::new(QUORATE);
-        command.args(args).envs(self.environment()).env("QUORATE_ENDPOINTS", endpoints).stdin(Stdio::null());
+        command
+            .args(args)
+            .envs(self.environment())
+            .env("QUORATE_ENDPOINTS", endpoints)
+            .stdin(Stdio::null());
         command
     }
 
@@ -89,7 +101,9 @@ fn black_hole(ip: &str, port: u16) -> (TcpListener, Vec<TcpStream>) {
     let address = format!("{ip}:{port}").parse().unwrap();
     socket.bind(address).unwrap();
     let listener = socket.listen(1).unwrap().into_std().unwrap();
-    let queued = std::iter::from_fn(|| TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok());
+    let queued = std::iter::from_fn(|| {
+        TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok()
+    });
     (listener, queued.collect())
 }
 
@@ -105,8 +119,23 @@ fn a_call_goes_on_to_the_next_address_of_a_name_whatever_is_wrong_with_the_first
     let peer = format!("127.0.0.1:{}", free_port());
     let seeds = format!("{peer},127.0.0.1:{}", free_port());
     let mut serve = Command::new(QUORATE);
-    serve.args(["serve", "--exit-with-stdin", "--http", &at, "--peer", &peer, "--seeds", &seeds, "--data"]);
-    let mut waiting = serve.arg(resolver.file("data")).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    serve.args([
+        "serve",
+        "--exit-with-stdin",
+        "--http",
+        &at,
+        "--peer",
+        &peer,
+        "--seeds",
+        &seeds,
+        "--data",
+    ]);
+    let mut waiting = serve
+        .arg(resolver.file("data"))
+        .stdin(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     until("the waiting node listens", || TcpStream::connect(&at).is_ok());
 
     let url = format!("http://registry:{port}");
@@ -117,12 +146,17 @@ fn a_call_goes_on_to_the_next_address_of_a_name_whatever_is_wrong_with_the_first
     }
     resolver.set("127.0.0.5 127.0.0.4");
     let failed = stderr(&resolver.run(&url, &["whereis", "a", "--timeout-ms", "1000"]));
-    assert!(failed.contains("at 127.0.0.5: no connection") && failed.contains("at 127.0.0.4: This node"), "{failed}");
+    assert!(
+        failed.contains("at 127.0.0.5: no connection")
+            && failed.contains("at 127.0.0.4: This node"),
+        "{failed}"
+    );
 
     // A health check has no failover, and still finds the address that accepts.
     resolver.set("127.0.0.2 127.0.0.1");
     let member = format!("until {QUORATE} members web | grep m:1; do sleep 0.1; done");
-    let run = ["run", "--group", "web", "--member", "m:1", "--check", &format!("{url}/livez"), "--"];
+    let run =
+        ["run", "--group", "web", "--member", "m:1", "--check", &format!("{url}/livez"), "--"];
     let direct = format!("http://127.0.0.1:{port}");
     let done = resolver.run(&direct, &[&run[..], &["timeout", "20", "sh", "-c", &member]].concat());
     assert!(done.status.success(), "{}", stderr(&done));
@@ -139,7 +173,8 @@ fn a_watch_follows_a_name_to_its_new_address() {
     let old = TcpListener::bind(("127.0.0.2", port)).unwrap();
     let mut watch = resolver.command(&format!("http://registry:{port}"), &["watch", "--initial"]);
     let output = resolver.file("output");
-    let mut watch = watch.stdout(fs::File::create(&output).unwrap()).stderr(Stdio::null()).spawn().unwrap();
+    let mut watch =
+        watch.stdout(fs::File::create(&output).unwrap()).stderr(Stdio::null()).spawn().unwrap();
     assert!(BufReader::new(old.accept().unwrap().0).lines().next().is_some());
     resolver.set("127.0.0.1");
     let followed = std::panic::catch_unwind(|| {
@@ -168,7 +203,8 @@ fn the_certificate_at_each_address_is_verified_against_the_name() {
     let ca = authority.file(resolver.0.path(), "ca").display().to_string();
     for (name, expected) in [("registry", "none"), ("127.0.0.1", "not valid for name")] {
         let files = authority.issue(resolver.0.path(), name, name);
-        let node = SingleNode::start(temporary(), &["--tls-cert", &files.cert, "--tls-key", &files.key]);
+        let node =
+            SingleNode::start(temporary(), &["--tls-cert", &files.cert, "--tls-key", &files.key]);
         until(expected, || {
             let args = ["names", "--mode", "ap", "--tls-roots", &ca, "--timeout-ms", "500"];
             let done = resolver.run(&format!("https://registry:{}", node.port), &args);
@@ -181,13 +217,19 @@ fn the_certificate_at_each_address_is_verified_against_the_name() {
 fn nodes_find_each_other_although_the_first_address_of_their_name_is_silent() {
     let Some(resolver) = Resolver::build() else { return };
     resolver.set("127.0.0.2 127.0.0.1");
-    let mut nodes = Nodes::unstarted("registry", vec![(free_port(), free_port()), (free_port(), free_port())], &[]);
-    let _silent = nodes.ports.iter().map(|(_, peer)| black_hole("127.0.0.2", *peer)).collect::<Vec<_>>();
+    let mut nodes = Nodes::unstarted(
+        "registry",
+        vec![(free_port(), free_port()), (free_port(), free_port())],
+        &[],
+    );
+    let _silent =
+        nodes.ports.iter().map(|(_, peer)| black_hole("127.0.0.2", *peer)).collect::<Vec<_>>();
     nodes.environment = resolver.environment();
     (0..2).for_each(|at| nodes.restart(at));
     (0..2).for_each(|at| nodes.wait_ready(at));
     until("node 1 sees node 2 alive", || {
-        http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["nodes"][1]["state"] == "alive"
+        http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["nodes"][1]["state"]
+            == "alive"
     });
 }
 
@@ -200,16 +242,27 @@ fn the_cluster_command_compares_the_cluster_ids_of_all_addresses_of_a_name() {
         nodes.http_host = host;
         nodes.restart(0);
         until("the server has a cluster", || {
-            resolver.command(&format!("{host}:{port}"), &["cluster"]).output().unwrap().status.success()
+            resolver
+                .command(&format!("{host}:{port}"), &["cluster"])
+                .output()
+                .unwrap()
+                .status
+                .success()
         });
         nodes
     });
 
     resolver.set("127.0.0.1 127.0.0.3 127.0.0.2");
-    let output = resolver.command(&format!("registry:{port}"), &["cluster", "--timeout-ms", "30000"]).output().unwrap();
+    let output = resolver
+        .command(&format!("registry:{port}"), &["cluster", "--timeout-ms", "30000"])
+        .output()
+        .unwrap();
     let message = stderr(&output);
     assert_eq!(output.status.code(), Some(1), "{message}");
-    assert!(message.contains("2 different clusters") && message.contains("at 127.0.0.2"), "{message}");
+    assert!(
+        message.contains("2 different clusters") && message.contains("at 127.0.0.2"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -219,16 +272,22 @@ fn one_name_as_the_seed_bootstraps_one_cluster_and_only_with_an_expected_number(
     let peer = free_port();
     let port = free_port();
     let start = |id: usize, flags: &[&str]| {
-        let mut serve =
-            resolver.command("", &["serve", "--exit-with-stdin", "--found-after-ms=0", "--allow-host=registry"]);
+        let mut serve = resolver.command(
+            "",
+            &["serve", "--exit-with-stdin", "--found-after-ms=0", "--allow-host=registry"],
+        );
         serve.args([format!("--name=node-{id}"), format!("--seeds=registry:{peer}")]);
         serve.args([format!("--http=127.0.0.{id}:{port}"), format!("--peer=127.0.0.{id}:{peer}")]);
         serve.arg("--data").arg(resolver.file(&id.to_string())).args(flags);
         serve.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     };
     let all_say = |path: &str, text: &str| {
-        let get =
-            |id| Command::new("curl").args(["-s", &format!("http://127.0.0.{id}:{port}{path}")]).output().unwrap();
+        let get = |id| {
+            Command::new("curl")
+                .args(["-s", &format!("http://127.0.0.{id}:{port}{path}")])
+                .output()
+                .unwrap()
+        };
         until(text, || (1..=3).all(|id| stdout(&get(id)).contains(text)));
     };
     let stop = |mut node: std::process::Child| assert!(node.wait().unwrap().success());
@@ -236,9 +295,12 @@ fn one_name_as_the_seed_bootstraps_one_cluster_and_only_with_an_expected_number(
     let nodes = [1, 2, 3].map(|id| start(id, &[]));
     all_say("/readyz", "--bootstrap-expect");
     nodes.into_iter().for_each(stop);
-    let nodes = [1, 2, 3].map(|id| start(id, &["--bootstrap-expect=3", "--advertise-http=http://127.0.0.1:1"]));
+    let nodes = [1, 2, 3]
+        .map(|id| start(id, &["--bootstrap-expect=3", "--advertise-http=http://127.0.0.1:1"]));
     all_say("/metrics", "quorate_cp_failure_tolerance 1");
     // The advertised URLs do not work, so the command has to ask every address of the name.
-    until("a server may stop", || resolver.run(&format!("registry:{port}"), &["cluster", "can-stop"]).status.success());
+    until("a server may stop", || {
+        resolver.run(&format!("registry:{port}"), &["cluster", "can-stop"]).status.success()
+    });
     nodes.into_iter().for_each(stop);
 }

@@ -13,7 +13,8 @@ use super::bad_day::{Job, LogPipe};
 use super::doc_examples::lacks;
 use super::nodes::{Nodes, QUORATE};
 
-const WRAPPERS: [&str; 2] = ["quorate lock job --", "quorate run --group web --member a:1 --drain 0s --"];
+const WRAPPERS: [&str; 2] =
+    ["quorate lock job --", "quorate run --group web --member a:1 --drain 0s --"];
 
 /// Prints the number of each signal that it gets, however soon that follows another one.
 const COUNTER: &str = "
@@ -26,7 +27,11 @@ while True:
 
 /// Returns a program that finds `quorate` and the node.
 fn program(name: &str, nodes: &Nodes) -> Command {
-    let path = format!("{}:{}", Path::new(QUORATE).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let path = format!(
+        "{}:{}",
+        Path::new(QUORATE).parent().unwrap().display(),
+        std::env::var("PATH").unwrap()
+    );
     let mut command = Command::new(name);
     command.env("PATH", path).env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));
     command.env_remove("QUORATE_MODE").stdin(Stdio::null()).stderr(Stdio::null());
@@ -44,7 +49,13 @@ fn printed(mut command: Command) -> String {
 }
 
 fn kill(number: i32, to: &str) {
-    assert!(Command::new("sh").args(["-c", &format!("kill -{number} {to}")]).status().unwrap().success());
+    assert!(
+        Command::new("sh")
+            .args(["-c", &format!("kill -{number} {to}")])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 #[test]
@@ -61,12 +72,26 @@ fn each_signal_arrives_once_whether_it_goes_to_the_process_or_to_its_group() {
         until("it is ready", || output.text().ends_with('\n'));
         let mut expected = output.text();
         let pid = job.0.id();
-        let numbers = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2, libc::SIGWINCH, libc::SIGALRM, libc::SIGPIPE];
-        let numbers = numbers.into_iter().chain([libc::SIGINT, libc::SIGTERM, libc::SIGTSTP, libc::SIGRTMIN() + 3]);
+        let numbers = [
+            libc::SIGHUP,
+            libc::SIGUSR1,
+            libc::SIGUSR2,
+            libc::SIGWINCH,
+            libc::SIGALRM,
+            libc::SIGPIPE,
+        ];
+        let numbers = numbers.into_iter().chain([
+            libc::SIGINT,
+            libc::SIGTERM,
+            libc::SIGTSTP,
+            libc::SIGRTMIN() + 3,
+        ]);
         for number in numbers {
             // The last signal is passed on after the first, so a double would be seen by then.
             let last = libc::SIGRTMAX();
-            for (number, to) in [(number, format!("-{pid}")), (last, pid.to_string()), (number, pid.to_string())] {
+            for (number, to) in
+                [(number, format!("-{pid}")), (last, pid.to_string()), (number, pid.to_string())]
+            {
                 kill(number, &to);
                 expected += &format!("{number}\n");
                 until("the signal has arrived", || output.text().len() >= expected.len());
@@ -81,13 +106,23 @@ fn a_command_inherits_signal_settings_and_descriptors_but_no_secrets() {
     let nodes = Nodes::start(1, &[]);
     for wrapper in WRAPPERS {
         for before in ["", "trap '' HUP INT PIPE;"] {
-            for look in ["grep -E 'SigIgn|SigBlk' /proc/self/status", "ls /proc/self/fd 7< /dev/null"] {
+            for look in
+                ["grep -E 'SigIgn|SigBlk' /proc/self/status", "ls /proc/self/fd 7< /dev/null"]
+            {
                 let alone = printed(shell(&nodes, &format!("{before} exec {look}")));
-                assert_eq!(printed(shell(&nodes, &format!("{before} exec {wrapper} {look}"))), alone, "{wrapper}");
+                assert_eq!(
+                    printed(shell(&nodes, &format!("{before} exec {wrapper} {look}"))),
+                    alone,
+                    "{wrapper}"
+                );
             }
         }
-        let variables = printed(shell(&nodes, &format!("QUORATE_CREDENTIAL=hunter2 {wrapper} env")));
-        assert!(variables.contains("QUORATE_ENDPOINTS=") && !variables.contains("hunter2"), "{wrapper}");
+        let variables =
+            printed(shell(&nodes, &format!("QUORATE_CREDENTIAL=hunter2 {wrapper} env")));
+        assert!(
+            variables.contains("QUORATE_ENDPOINTS=") && !variables.contains("hunter2"),
+            "{wrapper}"
+        );
 
         // The reader of a pipe sees its end as soon as the command closes it.
         let script = format!("exec {wrapper} sh -c 'echo ready >&3; exec sleep 30 >&- 3>&-' 3>&1");
@@ -105,7 +140,8 @@ fn a_waiting_lock_ends_by_a_signal_unless_that_was_ignored() {
     let nodes = Nodes::start(1, &[]);
     assert!(shell(&nodes, "quorate register job --owner me").output().unwrap().status.success());
     let errors = LogPipe::open();
-    let mut job = Job::start(shell(&nodes, "exec nohup quorate lock job -- true").stderr(errors.stdio()));
+    let mut job =
+        Job::start(shell(&nodes, "exec nohup quorate lock job -- true").stderr(errors.stdio()));
     until("it waits", || errors.text().contains("waiting for job"));
     for number in [libc::SIGHUP, libc::SIGWINCH, libc::SIGRTMIN()] {
         kill(number, &job.0.id().to_string());
@@ -123,9 +159,14 @@ struct Terminal {
 
 impl Terminal {
     fn open(nodes: &Nodes, dir: &Path) -> Self {
-        fs::write(dir.join("echo"), "echo listening; while read line; do echo \"got $line\"; done").unwrap();
+        fs::write(dir.join("echo"), "echo listening; while read line; do echo \"got $line\"; done")
+            .unwrap();
         let mut command = program("script", nodes);
-        command.args(["-qc", "PS1='prompt> ' exec bash --norc --noediting +o history -ib", "/dev/null"]);
+        command.args([
+            "-qc",
+            "PS1='prompt> ' exec bash --norc --noediting +o history -ib",
+            "/dev/null",
+        ]);
         let screen = LogPipe::open();
         let job = Job::start(command.current_dir(dir).stdin(Stdio::piped()).stdout(screen.stdio()));
         let mut terminal = Self { job, screen, seen: 0 };
@@ -136,7 +177,9 @@ impl Terminal {
     /// Types keys, and waits for a text. A typed line is echoed, so it must not contain the text.
     fn expect(&mut self, keys: &str, text: &str) {
         self.job.0.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
-        until(&format!("{keys:?} gives {text:?}"), || self.screen.text()[self.seen..].contains(text));
+        until(&format!("{keys:?} gives {text:?}"), || {
+            self.screen.text()[self.seen..].contains(text)
+        });
         self.seen += self.screen.text()[self.seen..].find(text).unwrap() + text.len();
     }
 }
@@ -160,12 +203,17 @@ fn the_terminal_and_job_control_work_as_without_quorate() {
         terminal.expect(&format!("sh -c '{wrapper} true; . ./echo'\n"), "listening");
         terminal.expect("one\n", "got one");
         terminal.expect("\x04", "prompt> ");
-        terminal.expect(&format!("sh -c '{wrapper} bash --norc -ic \"kill -9 \\$$\"; . ./echo'\n"), "listening");
+        terminal.expect(
+            &format!("sh -c '{wrapper} bash --norc -ic \"kill -9 \\$$\"; . ./echo'\n"),
+            "listening",
+        );
         terminal.expect("two\n", "got two");
         terminal.expect("\x04", "prompt> ");
         // The other end of a pipeline reads the terminal, as a pager does.
-        terminal
-            .expect(&format!("{wrapper} sh -c 'echo; sleep 100' | (read begun; sh echo < /dev/tty)\n"), "listening");
+        terminal.expect(
+            &format!("{wrapper} sh -c 'echo; sleep 100' | (read begun; sh echo < /dev/tty)\n"),
+            "listening",
+        );
         terminal.expect("three\n", "got three");
         terminal.expect("\x03", "prompt> ");
         // Ctrl-Z, bg and fg. Ctrl-C also ends the loop.
@@ -198,7 +246,8 @@ fn a_command_that_makes_its_own_process_group_keeps_the_terminal() {
             terminal.expect("\x03", "prompt> ");
         }
         // A pager keeps the terminal, and Ctrl-Z still stops the whole job.
-        let pipeline = "timeout 60 sh -c 'sleep 0.3; echo; exec sleep 60' | (read begun; sh echo < /dev/tty)";
+        let pipeline =
+            "timeout 60 sh -c 'sleep 0.3; echo; exec sleep 60' | (read begun; sh echo < /dev/tty)";
         terminal.expect(&format!("{wrapper} {pipeline}\n"), "listening");
         terminal.expect("three\n", "got three");
         terminal.expect("\x1a", "Stopped");

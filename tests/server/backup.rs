@@ -42,7 +42,8 @@ fn token(port: u16, name: &str, owner: &str) -> u64 {
 #[test]
 fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() {
     let mut nodes = Nodes::start(3, &[]);
-    let last = (0..20).map(|at| token(nodes.http_port(at % 3), &format!("n{at}"), "a")).max().unwrap();
+    let last =
+        (0..20).map(|at| token(nodes.http_port(at % 3), &format!("n{at}"), "a")).max().unwrap();
     let dir = temporary();
     let file = dir.path().join("backup");
     // Any node serves a backup, which is at least as new as the call.
@@ -71,7 +72,8 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     let begun = Instant::now();
     let refused = |port: u16, id: u64| {
         let status = http(port, "GET", "/v1/cluster", "").unwrap().json();
-        let node = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).cloned();
+        let node =
+            status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).cloned();
         node.and_then(|node| node["refused"].as_str().map(str::to_owned)).unwrap_or_default()
     };
     while !refused(old_port, 1).contains("different clusters") {
@@ -80,7 +82,8 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     }
     let state = |port: u16, id: u64| {
         let status = http(port, "GET", "/v1/cluster", "").unwrap().json();
-        let node = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).cloned();
+        let node =
+            status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).cloned();
         node.map(|node| node["state"].as_str().unwrap().to_owned())
     };
     until_down(|| state(old_port, 1));
@@ -117,7 +120,11 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
         std::fs::write(&file, bytes).unwrap();
         let done = restore(&file, &data, &[]);
         assert_eq!(done.status.code(), Some(3), "{what}: {}", stderr(&done));
-        assert!(stderr(&done).contains(wanted) && stderr(&done).lines().count() == 1, "{what}: {}", stderr(&done));
+        assert!(
+            stderr(&done).contains(wanted) && stderr(&done).lines().count() == 1,
+            "{what}: {}",
+            stderr(&done)
+        );
         assert!(!data.exists(), "{what}: something was left");
         let verified = quorate(&["backup", "--verify", file.to_str().unwrap()]);
         assert_eq!((verified.status.code(), stderr(&verified)), (Some(1), stderr(&done)), "{what}");
@@ -127,7 +134,11 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
     *flipped.last_mut().unwrap() ^= 1;
     refused("one bit", &flipped, "is damaged (it does not match its checksum)");
     refused("longer", &[&whole[..], b"x"].concat(), "is damaged (something was added to it)");
-    refused("something else", b"#!/bin/sh", "is not a backup: pass a file that `quorate backup` wrote");
+    refused(
+        "something else",
+        b"#!/bin/sh",
+        "is not a backup: pass a file that `quorate backup` wrote",
+    );
     refused("nothing", b"", "is not a backup");
     std::fs::write(&file, &whole).unwrap();
     // A running node's directory, or anything else that is not empty.
@@ -135,7 +146,11 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
         let before = super::nodes::listing(&taken).len();
         let done = restore(&file, &taken, &[]);
         assert_eq!(done.status.code(), Some(3), "{}", stderr(&done));
-        assert!(stderr(&done).contains("is not empty: restore into an empty directory"), "{}", stderr(&done));
+        assert!(
+            stderr(&done).contains("is not empty: restore into an empty directory"),
+            "{}",
+            stderr(&done)
+        );
         assert_eq!(super::nodes::listing(&taken).len(), before);
     }
 }
@@ -144,15 +159,27 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
 fn a_backup_is_verified_without_a_server_and_stays_unchanged() {
     let dir = temporary();
     let file = dir.path().join("backup");
-    let verify = || quorate(&["backup", "--verify", file.to_str().unwrap(), "--endpoints", "https://127.0.0.1:1"]);
+    let verify = || {
+        quorate(&[
+            "backup",
+            "--verify",
+            file.to_str().unwrap(),
+            "--endpoints",
+            "https://127.0.0.1:1",
+        ])
+    };
     assert_eq!(verify().status.code(), Some(3), "the file is missing");
 
-    let golden = test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
+    let golden =
+        test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
     std::fs::copy(&golden, &file).unwrap();
     let verified = verify();
     let printed = String::from_utf8_lossy(&verified.stdout);
     assert_eq!(verified.status.code(), Some(0), "{}", stderr(&verified));
-    assert!(printed.contains("is a valid backup") && printed.contains("names: 4, members: 2"), "{printed}");
+    assert!(
+        printed.contains("is a valid backup") && printed.contains("names: 4, members: 2"),
+        "{printed}"
+    );
     assert_eq!(std::fs::read(&file).unwrap(), std::fs::read(golden).unwrap());
     assert_eq!(super::nodes::listing(dir.path()).len(), 1);
 }
@@ -193,7 +220,8 @@ fn c11_tokens_rise_across_restores_of_one_backup_and_of_a_restored_cluster() {
     let mut last = token(original.http_port(0), "n", "a");
     take(&original, 0, &first);
     let future = 5_000_000_000_000_000_u64.to_string();
-    let restores = [(&first, &[][..]), (&first, &[]), (&later, &[]), (&first, &["--revision-above", &future])];
+    let restores =
+        [(&first, &[][..]), (&first, &[]), (&later, &[]), (&first, &["--revision-above", &future])];
     for (round, (file, flags)) in restores.into_iter().enumerate() {
         let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
         let done = restore(file, &nodes.data(0), flags);
@@ -209,7 +237,11 @@ fn c11_tokens_rise_across_restores_of_one_backup_and_of_a_restored_cluster() {
     let data = dir.path().join("data");
     for flags in [&[][..], &["--revision-above", &future]] {
         let done = restore(&later, &data, flags);
-        assert!(stderr(&done).contains("or pass --revision-above") && !data.exists(), "{}", stderr(&done));
+        assert!(
+            stderr(&done).contains("or pass --revision-above") && !data.exists(),
+            "{}",
+            stderr(&done)
+        );
     }
     assert!(restore(&later, &data, &["--revision-above", &last.to_string()]).status.success());
 }
@@ -225,8 +257,13 @@ fn data_and_backups_are_private_and_a_new_volume_counts_as_empty() {
     let done = restore(&file, &volume, &[]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!([mode(&file), mode(&nodes.data(0)), mode(&volume.join("raft"))], [0o600, 0o700, 0o700]);
-    for (file, _) in [super::nodes::listing(&nodes.data(0)), super::nodes::listing(&volume)].concat() {
+    assert_eq!(
+        [mode(&file), mode(&nodes.data(0)), mode(&volume.join("raft"))],
+        [0o600, 0o700, 0o700]
+    );
+    for (file, _) in
+        [super::nodes::listing(&nodes.data(0)), super::nodes::listing(&volume)].concat()
+    {
         assert_eq!(mode(&file), 0o600, "{}", file.display());
     }
 }
@@ -255,7 +292,8 @@ fn serving(answer: Vec<u8>) -> String {
             let mut request = [0; 4_096];
             let _ = stream.read(&mut request);
             let lives = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-            let _ = stream.write_all(if request.starts_with(b"GET /livez") { lives } else { &answer });
+            let _ =
+                stream.write_all(if request.starts_with(b"GET /livez") { lives } else { &answer });
         }
     });
     url
@@ -272,7 +310,8 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
     let whole = std::fs::read(&file).unwrap();
     std::fs::remove_file(&file).unwrap();
     std::fs::write(&older, "what was there before").unwrap();
-    let head = |len: usize| format!("HTTP/1.1 200 OK\r\nContent-Length: {len}\r\n\r\n").into_bytes();
+    let head =
+        |len: usize| format!("HTTP/1.1 200 OK\r\nContent-Length: {len}\r\n\r\n").into_bytes();
     // A proxy may omit the length, or report the length of the truncated body that it got.
     let unsized_head = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n".to_vec();
     let half = &whole[..whole.len() / 2];
@@ -291,7 +330,11 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
         for file in [&file, &older] {
             let done = quorate(&["backup", file.to_str().unwrap(), "--endpoints", &url]);
             assert_eq!(done.status.code(), Some(3), "{what}: {}", stderr(&done));
-            assert!(stderr(&done).contains(wanted) && stderr(&done).lines().count() == 1, "{what}: {}", stderr(&done));
+            assert!(
+                stderr(&done).contains(wanted) && stderr(&done).lines().count() == 1,
+                "{what}: {}",
+                stderr(&done)
+            );
         }
         let left = super::nodes::listing(dir.path());
         assert_eq!(left, [(older.clone(), 21)], "{what}: something was left, or lost");
@@ -314,10 +357,15 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
     let batches = 80;
     let each = 60;
     for batch in 0..batches {
-        let command = |at| format!("{{\"register\":{{\"name\":\"n{batch}-{at}\",\"owner\":\"a\",\"meta\":{meta}}}}}");
+        let command = |at| {
+            format!(
+                "{{\"register\":{{\"name\":\"n{batch}-{at}\",\"owner\":\"a\",\"meta\":{meta}}}}}"
+            )
+        };
         let commands = (0..each).map(command).collect::<Vec<_>>().join(",");
         let body = format!("{{\"commands\":[{commands}]}}");
-        let answer = http(nodes.http_port(0), "POST", "/v1/cp/batch?timeout_ms=30000", &body).unwrap();
+        let answer =
+            http(nodes.http_port(0), "POST", "/v1/cp/batch?timeout_ms=30000", &body).unwrap();
         assert_eq!(answer.status, 200, "{answer:?}");
     }
     let resident = || {
@@ -328,14 +376,19 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
     // Requests a backup, and reads only the status line.
     let unread = || {
         let mut stream = TcpStream::connect(("127.0.0.1", nodes.http_port(0))).unwrap();
-        stream.write_all(b"GET /v1/cluster/backup?timeout_ms=30000 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        stream
+            .write_all(
+                b"GET /v1/cluster/backup?timeout_ms=30000 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+            )
+            .unwrap();
         let mut line = [0; 12];
         stream.read_exact(&mut line).unwrap();
         (line.ends_with(b"200"), stream)
     };
     // After this much data the node writes a snapshot, which needs memory too. Take it now, so
     // that it does not disturb the measurement.
-    let snapshot = http(nodes.http_port(0), "POST", "/v1/cluster/snapshot?timeout_ms=30000", "").unwrap();
+    let snapshot =
+        http(nodes.http_port(0), "POST", "/v1/cluster/snapshot?timeout_ms=30000", "").unwrap();
     assert_eq!(snapshot.status, 200, "{snapshot:?}");
     let before = resident();
     let held = [(); 3].map(|()| unread());
@@ -368,14 +421,19 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
 #[test]
 fn the_golden_backup_is_restored() {
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let file = test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
-    let done = restore(&file, &nodes.data(0), &["--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
+    let file =
+        test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
+    let done =
+        restore(&file, &nodes.data(0), &["--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     nodes.restart(0);
     nodes.wait_ready(0);
     let port = nodes.http_port(0);
     let billing = &names(port)[0];
-    assert!(billing["owner"] == "a" && billing["token"] == "2" && billing["meta"]["port"] == 80, "{billing}");
+    assert!(
+        billing["owner"] == "a" && billing["token"] == "2" && billing["meta"]["port"] == 80,
+        "{billing}"
+    );
     assert_eq!(http(port, "GET", "/v1/cp/groups/workers/members/m", "").unwrap().status, 200);
     assert_eq!(http(port, "DELETE", "/v1/cp/leases/w1", "").unwrap().status, 200);
     assert_eq!(names(port)[0]["name"], "plain");
@@ -386,9 +444,15 @@ fn a_backup_does_not_give_a_frozen_server_half_of_its_long_timeout() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoints = format!("http://{},http://127.0.0.1:{}", frozen.local_addr().unwrap(), nodes.http_port(0));
+    let endpoints =
+        format!("http://{},http://127.0.0.1:{}", frozen.local_addr().unwrap(), nodes.http_port(0));
     let began = Instant::now();
-    let output = quorate(&["backup", dir.path().join("backup").to_str().unwrap(), "--endpoints", &endpoints]);
+    let output = quorate(&[
+        "backup",
+        dir.path().join("backup").to_str().unwrap(),
+        "--endpoints",
+        &endpoints,
+    ]);
     assert!(output.status.success(), "{}", stderr(&output));
     assert!(began.elapsed().as_secs() < 15, "{:?}", began.elapsed());
 }

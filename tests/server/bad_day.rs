@@ -53,8 +53,10 @@ impl Network {
             thread::spawn(move || {
                 for client in listener.incoming().flatten() {
                     let Ok(server) = TcpStream::connect(("127.0.0.1", server)) else { continue };
-                    for (from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)]
-                    {
+                    for (from, mut to) in [
+                        (client.try_clone().unwrap(), server.try_clone().unwrap()),
+                        (server, client),
+                    ] {
                         let valve = valve.clone();
                         thread::spawn(move || {
                             let _ = to.set_nodelay(true);
@@ -93,7 +95,9 @@ impl LogPipe {
         let pipe = Self { writer, valve: Valve::default(), received: Arc::default() };
         let valve = pipe.valve.clone();
         let received = pipe.received.clone();
-        thread::spawn(move || valve.copy(reader, |bytes| received.lock().unwrap().write_all(bytes)));
+        thread::spawn(move || {
+            valve.copy(reader, |bytes| received.lock().unwrap().write_all(bytes))
+        });
         pipe
     }
 
@@ -112,7 +116,8 @@ impl LogPipe {
         self.valve.set_closed(true);
         // Opened anew, because the flag would otherwise apply to the process under test, too.
         let path = format!("/proc/self/fd/{}", self.writer.as_raw_fd());
-        let mut filler = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path).unwrap();
+        let mut filler =
+            File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path).unwrap();
         // The reader takes one more piece before it waits.
         for _ in 0..3 {
             while filler.write(&[0; 4_096]).is_ok() || filler.write(&[0]).is_ok() {}

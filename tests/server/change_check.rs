@@ -7,8 +7,15 @@ use crate::agent::support::{apply_all, at_server};
 use crate::nodes::Nodes;
 
 fn check(port: u16, mode: Mode, since: Option<&ChangedBody>) -> ChangedBody {
-    let since = since.map_or(String::new(), |since| format!("&since={}", since.position.as_ref().unwrap()));
-    serde_json::from_value(at_server(port, "GET", &format!("{mode}/changed?prefix=app{since}"), &Value::Null)).unwrap()
+    let since =
+        since.map_or(String::new(), |since| format!("&since={}", since.position.as_ref().unwrap()));
+    serde_json::from_value(at_server(
+        port,
+        "GET",
+        &format!("{mode}/changed?prefix=app{since}"),
+        &Value::Null,
+    ))
+    .unwrap()
 }
 
 fn read(port: u16, mode: Mode) -> Revision {
@@ -36,8 +43,15 @@ fn only_a_complete_history_without_a_selected_name_confirms_a_read() {
 
         // These writes push the deletion out of the history.
         at_server(port, "DELETE", &format!("{mode}/names/app-1"), &Value::Null);
-        let update =
-            |at| json!({ "register": { "name": "large", "owner": "o", "meta": { "x": format!("{at:016000}") } } });
+        let update = |at| {
+            json!({
+                "register": {
+                    "name": "large",
+                    "owner": "o",
+                    "meta": { "x": format!("{at:016000}") },
+                },
+            })
+        };
         apply_all(port, mode.as_str(), 30, (0..300).map(update));
         assert!(check(port, mode, Some(&second)).changed);
     }

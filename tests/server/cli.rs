@@ -41,15 +41,30 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
         let at = |args: &[&'static str]| [args, &["--mode", mode]].concat();
         expect(one, &at(&["register", "billing", "--owner", "a"]), 0, "billing is a's, token ");
         expect(one, &at(&["register", "billing", "--owner", "a"]), 0, "already");
-        expect(one, &at(&["register", "billing", "--owner", "b"]), 1, "refused, name_taken: billing is a's");
+        expect(
+            one,
+            &at(&["register", "billing", "--owner", "b"]),
+            1,
+            "refused, name_taken: billing is a's",
+        );
         expect(one, &at(&["lease", "create", "--ttl", "60s", "--id", "shift"]), 0, "lease shift");
         let leased = at(&["register", "billing", "--owner", "a", "--lease", "shift"]);
         expect(one, &leased, 1, "the lease differs: unregister billing first, or add --takeover");
         expect(one, &at(&["whereis", "billing"]), 0, "a");
         expect(one, &at(&["whereis", "nobody"]), 1, &format!("not found: nobody (in {mode};"));
         expect(one, &at(&["members", "nobody"]), 0, &format!("none (in {mode};"));
-        expect(one, &at(&["register", "leased", "--owner", "a", "--lease", "77"]), 1, "lease unknown: 77");
-        expect(one, &at(&["join", "cameras", "cam-1", "--meta", "{\"room\":\"b2\"}"]), 0, "cam-1 is in cameras");
+        expect(
+            one,
+            &at(&["register", "leased", "--owner", "a", "--lease", "77"]),
+            1,
+            "lease unknown: 77",
+        );
+        expect(
+            one,
+            &at(&["join", "cameras", "cam-1", "--meta", "{\"room\":\"b2\"}"]),
+            0,
+            "cam-1 is in cameras",
+        );
         expect(one, &at(&["members", "cameras"]), 0, "b2");
         expect(one, &at(&["groups"]), 0, "cameras");
         expect(one, &at(&["names", "--prefix", "bill"]), 0, "billing");
@@ -65,7 +80,10 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
         assert!(stdout(&again).contains("before"), "{}", stdout(&again));
         // A name may have any characters.
         let strange = "a/b %+?#\u{1F600}";
-        assert_eq!(run(two, &["register", strange, "--owner", "x", "--mode", mode]).status.code(), Some(0));
+        assert_eq!(
+            run(two, &["register", strange, "--owner", "x", "--mode", mode]).status.code(),
+            Some(0)
+        );
         let shown = run(two, &["whereis", strange, "--mode", mode]);
         assert!(stdout(&shown).contains(strange), "{}", stdout(&shown));
     }
@@ -73,7 +91,12 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
     expect(one, &["cluster", "status"], 0, "cp: leader");
     expect(one, &["conflicts"], 0, "none");
     expect(one, &["conflicts", "list"], 0, "none");
-    expect(one, &["conflicts", "ack", "no-such-record"], 1, "not found: conflict record no-such-record");
+    expect(
+        one,
+        &["conflicts", "ack", "no-such-record"],
+        1,
+        "not found: conflict record no-such-record",
+    );
     // Users of other tools type these.
     expect(one, &["get", "a/b %+?#\u{1F600}"], 0, "x");
     for list in ["ls", "list"] {
@@ -97,7 +120,8 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
     let mut nodes = Nodes::start(3, &[]);
     nodes.kill(1);
     nodes.kill(2);
-    let [alive, two, three] = [0, 1, 2].map(|at| format!("http://127.0.0.1:{}", nodes.http_port(at)));
+    let [alive, two, three] =
+        [0, 1, 2].map(|at| format!("http://127.0.0.1:{}", nodes.http_port(at)));
     let all = [two.as_str(), &alive, &three].join(",");
     let output = run(0, &["whereis", "x", "--timeout-ms", "4000", "--endpoints", &all]);
     assert_eq!(output.status.code(), Some(3));
@@ -114,7 +138,11 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
     // `quorate cluster` says so, too.
     let cluster = run(nodes.http_port(0), &["cluster"]);
     assert_eq!(cluster.status.code(), Some(3));
-    assert!(stdout(&cluster).contains("cp: node 1 cannot reach a majority"), "{}", stdout(&cluster));
+    assert!(
+        stdout(&cluster).contains("cp: node 1 cannot reach a majority"),
+        "{}",
+        stdout(&cluster)
+    );
     let removed = run(nodes.http_port(0), &["cluster", "remove", "2"]);
     assert!(!stderr(&removed).contains("--consistency"), "{}", stderr(&removed));
 }
@@ -129,9 +157,17 @@ fn errors_say_what_the_user_can_do() {
     let ca = ca.to_str().unwrap();
     for (args, code, text) in [
         (&["whereis", "x", "--endpoints", &at_peer][..], 3, "this port is for other nodes"),
-        (&["register", "x", "--owner", "y", "--endpoints", &at_peer], 3, "clients use the HTTP port"),
+        (
+            &["register", "x", "--owner", "y", "--endpoints", &at_peer],
+            3,
+            "clients use the HTTP port",
+        ),
         (&["whereis", "x", "--endpoints", &by_tls], 64, "pass its CA certificate with --tls-roots"),
-        (&["whereis", "x", "--endpoints", &by_tls, "--tls-roots", ca], 3, "does not speak TLS: use http://"),
+        (
+            &["whereis", "x", "--endpoints", &by_tls, "--tls-roots", ca],
+            3,
+            "does not speak TLS: use http://",
+        ),
         (&["whereis", "x", "--mode", "pc"], 64, "a mode is ap or cp"),
         (&["compare", "--seconds-per-system", "6"], 64, "expected a whole number from 8 to 600"),
     ] {
@@ -157,7 +193,12 @@ fn a_batch_may_be_a_bare_list() {
 #[test]
 fn a_backup_is_not_written_to_a_terminal() {
     let terminal = std::fs::File::options().read(true).write(true).open("/dev/ptmx").unwrap();
-    let output = Command::new(QUORATE).arg("backup").stdout(terminal).stderr(Stdio::piped()).spawn().unwrap();
+    let output = Command::new(QUORATE)
+        .arg("backup")
+        .stdout(terminal)
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     let output = output.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(64));
     assert!(stderr(&output).contains("name a FILE"), "{}", stderr(&output));
@@ -183,7 +224,12 @@ fn an_entry_with_a_ttl_lasts_until_its_command_ends() {
     }
     expect(port, &["register", "x", "--owner", "a"], 0, "x is a's");
     expect(port, &["register", "x", "--owner", "a", "--ttl", "10s"], 1, "no lease");
-    expect(port, &["register", "x", "--owner", "a", "--ttl", "10s", "--takeover"], 64, "cannot be used with");
+    expect(
+        port,
+        &["register", "x", "--owner", "a", "--ttl", "10s", "--takeover"],
+        64,
+        "cannot be used with",
+    );
 }
 
 #[test]
@@ -224,7 +270,8 @@ fn without_a_majority_a_command_fails_in_time() {
     nodes.kill(1);
     nodes.kill(2);
     let begun = Instant::now();
-    let output = run(nodes.http_port(0), &["register", "x", "--owner", "y", "--timeout-ms", "1500"]);
+    let output =
+        run(nodes.http_port(0), &["register", "x", "--owner", "y", "--timeout-ms", "1500"]);
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
     let code = output.status.code().unwrap();
     assert!(code == 2 || code == 3, "{code}: {}", stderr(&output));
@@ -246,7 +293,16 @@ fn shells_can_complete_every_command() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let output = run(1, &["completions", shell]);
         assert_eq!(output.status.code(), Some(0));
-        for word in ["register", "lock", "keepalive", "--no-wait", "publish", "inbox", "promote", "--tls-roots"] {
+        for word in [
+            "register",
+            "lock",
+            "keepalive",
+            "--no-wait",
+            "publish",
+            "inbox",
+            "promote",
+            "--tls-roots",
+        ] {
             let bare = word.trim_start_matches('-');
             assert!(stdout(&output).contains(bare), "{shell}: {word}");
         }

@@ -17,7 +17,9 @@ fn leases_batches_and_watches_in_both_modes() {
         let made = serde_json::from_str::<serde_json::Value>(&made).unwrap();
         let id = made["lease"].as_str().unwrap();
         assert_eq!(made["ttl_ms"], 60_000);
-        let with = |args: &[&str]| args.iter().copied().chain(["--mode", mode]).map(str::to_owned).collect::<Vec<_>>();
+        let with = |args: &[&str]| {
+            args.iter().copied().chain(["--mode", mode]).map(str::to_owned).collect::<Vec<_>>()
+        };
         let expect_with = |args: &[&str], code, text: &str| {
             let args = with(args);
             expect(one, &args.iter().map(String::as_str).collect::<Vec<_>>(), code, text)
@@ -33,7 +35,10 @@ fn leases_batches_and_watches_in_both_modes() {
         expect_with(&["whereis", "leased"], 1, "not found");
 
         let file = nodes.dir.path().join("batch.json");
-        let commands = r#"{"commands":[{"register":{"name":"b1","owner":"a"}},{"register":{"name":"b1","owner":"b"}},{"join":{"group":"g","member":"m"}}]}"#;
+        let commands = concat!(
+            r#"{"commands":[{"register":{"name":"b1","owner":"a"}},"#,
+            r#"{"register":{"name":"b1","owner":"b"}},{"join":{"group":"g","member":"m"}}]}"#,
+        );
         std::fs::write(&file, commands).unwrap();
         let file = file.display().to_string();
         let done = expect_with(&["batch", &file], 1, "b1 is a's");
@@ -47,7 +52,8 @@ fn leases_batches_and_watches_in_both_modes() {
         let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
         let mut kinds = Vec::new();
         while !kinds.contains(&"synced".to_owned()) {
-            let line = serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
+            let line =
+                serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
             kinds.push(line["event"].as_str().unwrap().to_owned());
         }
         expect_with(&["unregister", "b1"], 0, "ended");
@@ -63,13 +69,17 @@ fn leases_batches_and_watches_in_both_modes() {
 #[test]
 fn a_watch_continues_at_another_node_and_misses_nothing() {
     let mut nodes = Nodes::start(3, &[]);
-    let urls = (0..3).map(|at| format!("http://127.0.0.1:{}", nodes.http_port(at))).collect::<Vec<_>>().join(",");
+    let urls = (0..3)
+        .map(|at| format!("http://127.0.0.1:{}", nodes.http_port(at)))
+        .collect::<Vec<_>>()
+        .join(",");
     let mut watch = Command::new(QUORATE);
     watch.args(["watch", "--name-prefix", "w", "--initial", "--json", "--endpoints", &urls]);
     let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     let mut next = |kind: &str| loop {
-        let line = serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
+        let line =
+            serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
         if line["event"] == kind {
             return line;
         }
@@ -100,7 +110,15 @@ fn a_held_lease_ends_with_the_command_that_holds_it() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let mut hold = Command::new(QUORATE);
-    hold.args(["lease", "hold", "--ttl", "60s", "--json", "--endpoints", &format!("http://127.0.0.1:{port}")]);
+    hold.args([
+        "lease",
+        "hold",
+        "--ttl",
+        "60s",
+        "--json",
+        "--endpoints",
+        &format!("http://127.0.0.1:{port}"),
+    ]);
     let mut hold = hold.stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(hold.stdout.take().unwrap()).read_line(&mut line).unwrap();

@@ -32,22 +32,36 @@ async fn every_response_names_the_cluster_and_a_request_for_another_cluster_is_n
     let id = status["cluster"].as_str().unwrap();
 
     for path in ["/", "/livez", "/readyz", "/nowhere", "/v1/cp/names/a", "/v1/ap/names?limit=x"] {
-        assert_eq!(raw::send(address, "GET", path, &[], b"").await.header(HEADER), Some(id), "{path}");
+        assert_eq!(
+            raw::send(address, "GET", path, &[], b"").await.header(HEADER),
+            Some(id),
+            "{path}"
+        );
     }
-    assert!(Stream::open(address, "/v1/cp/watch", &[]).await.head.contains(&format!("{HEADER}: {id}")));
+    assert!(
+        Stream::open(address, "/v1/cp/watch", &[]).await.head.contains(&format!("{HEADER}: {id}"))
+    );
     let metrics = raw::send(address, "GET", "/metrics", &[], b"").await;
     assert!(metrics.body.contains(&format!("quorate_cluster_info{{cluster_id=\"{id}\"}} 1")));
 
     // An unknown host is rejected before the request reaches the router.
     for (expected, code) in [(id, "unknown_host"), ("other", "wrong_cluster")] {
-        let request = format!("GET / HTTP/1.1\r\nHost: a.example\r\n{HEADER}: {expected}\r\nConnection: close\r\n\r\n");
+        let request = format!(
+            "GET / HTTP/1.1\r\nHost: a.example\r\n{HEADER}: {expected}\r\nConnection: close\r\n\r\n"
+        );
         let response = raw::exchange(address, request.as_bytes()).await;
         assert_eq!((response.code().as_str(), response.header(HEADER)), (code, Some(id)));
     }
 
     let register = async |expected: &str| {
-        raw::send(address, "PUT", "/v1/ap/names/a", &[(HEADER, expected), ("Origin", ORIGIN)], br#"{"owner":"o"}"#)
-            .await
+        raw::send(
+            address,
+            "PUT",
+            "/v1/ap/names/a",
+            &[(HEADER, expected), ("Origin", ORIGIN)],
+            br#"{"owner":"o"}"#,
+        )
+        .await
     };
     let rejected = register("other").await;
     assert_eq!((rejected.status, rejected.code().as_str()), (421, "wrong_cluster"));
@@ -55,15 +69,20 @@ async fn every_response_names_the_cluster_and_a_request_for_another_cluster_is_n
     assert_eq!(register(id).await.status, 201);
     assert_eq!(register("").await.status, 200);
 
-    assert!(rejected.header("access-control-expose-headers").unwrap().contains("Quorate-Cluster-Id"));
+    assert!(
+        rejected.header("access-control-expose-headers").unwrap().contains("Quorate-Cluster-Id")
+    );
     let headers = [("Origin", ORIGIN), ("Access-Control-Request-Method", "PUT")];
     let preflight = raw::send(address, "OPTIONS", "/v1/ap/names/a", &headers, b"").await;
-    assert!(preflight.header("access-control-allow-headers").unwrap().contains("Quorate-Cluster-Id"));
+    assert!(
+        preflight.header("access-control-allow-headers").unwrap().contains("Quorate-Cluster-Id")
+    );
 }
 
 #[test]
 fn a_server_that_waits_for_its_cluster_names_none() {
-    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &["--cluster-id", "blue"]);
+    let mut nodes =
+        Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &["--cluster-id", "blue"]);
     nodes.restart(0);
     until("the server listens", || http(nodes.http_port(0), "GET", "/livez", "").is_ok());
     let response = http(nodes.http_port(0), "GET", "/readyz", "").unwrap();
@@ -74,13 +93,18 @@ fn a_server_that_waits_for_its_cluster_names_none() {
 async fn a_client_with_a_cluster_id_fails_over_from_a_server_of_another_cluster() {
     let mut own = Nodes::start(1, &[]);
     let other = Nodes::start(1, &[]);
-    let builder = Client::builder().endpoints([url(&other), url(&own)]).cluster_id(cluster_id(&own));
+    let builder =
+        Client::builder().endpoints([url(&other), url(&own)]).cluster_id(cluster_id(&own));
     // Every new client begins at the server of the other cluster.
-    let client = |mode| builder.clone().mode(mode).timeout(Duration::from_secs(20)).build().unwrap();
+    let client =
+        |mode| builder.clone().mode(mode).timeout(Duration::from_secs(20)).build().unwrap();
 
     for mode in Mode::ALL {
         client(mode).register("job", "alice").send().await.unwrap();
-        assert_eq!(http(other.http_port(0), "GET", &format!("/v1/{mode}/names/job"), "").unwrap().status, 404);
+        assert_eq!(
+            http(other.http_port(0), "GET", &format!("/v1/{mode}/names/job"), "").unwrap().status,
+            404
+        );
 
         let mut watch = client(mode).watch(Filter::default()).with_state();
         while !matches!(watch.next().await.unwrap(), WatchUpdate::Synced) {}
@@ -111,7 +135,10 @@ fn the_command_line_detects_another_cluster_that_does_not_accept_its_access_toke
     let both = format!("{},{}", url(&other), url(&own));
     let run = |args: &[&str], endpoints: &str, id: &str, exit: i32| {
         let mut command = Command::new(QUORATE);
-        command.arg(args[0]).args(["--endpoints", endpoints, "--timeout-ms", "30000"]).args(&args[1..]);
+        command
+            .arg(args[0])
+            .args(["--endpoints", endpoints, "--timeout-ms", "30000"])
+            .args(&args[1..]);
         let output = command.env("QUORATE_CLUSTER_ID", id).output().unwrap();
         assert_eq!(output.status.code(), Some(exit), "{args:?}: {}", stderr(&output));
         stderr(&output)
@@ -127,7 +154,10 @@ fn the_command_line_detects_another_cluster_that_does_not_accept_its_access_toke
     for expected in ["", &id] {
         let message = run(&["cluster"], &both, expected, 1);
         for nodes in [&own, &other] {
-            assert!(message.contains(&format!("cluster {}: {}", cluster_id(nodes), url(nodes))), "{message}");
+            assert!(
+                message.contains(&format!("cluster {}: {}", cluster_id(nodes), url(nodes))),
+                "{message}"
+            );
         }
     }
 }
@@ -136,11 +166,16 @@ fn the_command_line_detects_another_cluster_that_does_not_accept_its_access_toke
 fn the_cluster_command_does_not_wait_for_endpoints_that_are_down() {
     let nodes = Nodes::start(1, &[]);
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoints = format!("{},127.0.0.1:{},{}", frozen.local_addr().unwrap(), free_port(), url(&nodes));
+    let endpoints =
+        format!("{},127.0.0.1:{},{}", frozen.local_addr().unwrap(), free_port(), url(&nodes));
 
     let started = Instant::now();
     let output = quorate(&["cluster", "--endpoints", &endpoints, "--timeout-ms", "5000"]);
     assert!(started.elapsed() < Duration::from_secs(5));
-    assert!(output.status.success() && stdout(&output).contains(&cluster_id(&nodes)), "{}", stderr(&output));
+    assert!(
+        output.status.success() && stdout(&output).contains(&cluster_id(&nodes)),
+        "{}",
+        stderr(&output)
+    );
     assert_eq!(stderr(&output).matches("could not check").count(), 2, "{}", stderr(&output));
 }

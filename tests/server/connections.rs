@@ -22,7 +22,9 @@ fn send(port: u16, request: &str) -> TcpStream {
 
 fn exchange(port: u16, request: &str) -> String {
     let mut answers = String::new();
-    send(port, request).read_to_string(&mut answers).unwrap_or_else(|error| panic!("{request:.60}: {error}"));
+    send(port, request)
+        .read_to_string(&mut answers)
+        .unwrap_or_else(|error| panic!("{request:.60}: {error}"));
     answers
 }
 
@@ -47,7 +49,10 @@ fn every_complete_request_is_answered() {
         (request("GET http://x/v1/cp/names/a", ""), &["200"]),
         (request("OPTIONS *", ""), &["404"]),
         (request("CONNECT x:1", ""), &["404"]),
-        ("GET /livez HTTP/1.1\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n".to_owned(), &["200"]),
+        (
+            "GET /livez HTTP/1.1\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n".to_owned(),
+            &["200"],
+        ),
         ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(), &["505"]),
         (format!("GET /livez HTTP/1.1\r\nLong: {long}\r\n\r\n"), &["431"]),
         (request("PUT /v1/cp/names/a", &long), &["413"]),
@@ -58,43 +63,60 @@ fn every_complete_request_is_answered() {
         assert_eq!(statuses(&exchange(nodes.http_port(0), &sent)), expected, "{sent:.60}");
     }
     // A pool must not use a connection again whose body was not read.
-    assert!(exchange(nodes.http_port(0), &request("PUT /nowhere", &long)).contains("connection: close"));
+    assert!(
+        exchange(nodes.http_port(0), &request("PUT /nowhere", &long)).contains("connection: close")
+    );
 }
 
 #[test]
 fn a_stream_goes_on_for_a_reader_that_has_closed_its_side_and_ends_when_the_reader_is_gone() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
-    let mut lines = BufReader::new(send(port, &request("GET /v1/cp/watch", ""))).lines().map(Result::unwrap);
+    let mut lines =
+        BufReader::new(send(port, &request("GET /v1/cp/watch", ""))).lines().map(Result::unwrap);
     assert_eq!(lines.next().unwrap(), "HTTP/1.1 200 OK");
     http(port, "PUT", "/v1/cp/names/a", r#"{"owner":"o"}"#).unwrap();
     assert!(lines.any(|line| line == "event: change"));
     drop(lines);
     until("the watch has ended", || {
-        http(port, "GET", "/metrics", "").unwrap().body.contains("quorate_http_streams{kind=\"watch\"} 0")
+        http(port, "GET", "/metrics", "")
+            .unwrap()
+            .body
+            .contains("quorate_http_streams{kind=\"watch\"} 0")
     });
 }
 
 #[test]
 fn probes_are_answered_under_any_host_name_and_other_calls_only_under_allowed_ones() {
     let nodes = Nodes::start(1, &["--allow-host", "registry.example,*.svc.cluster.local"]);
-    let get = |host: &str, path| exchange(nodes.http_port(0), &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
+    let get = |host: &str, path| {
+        exchange(nodes.http_port(0), &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"))
+    };
     for path in ["/livez", "/readyz?mode=cp", "/metrics"] {
         assert_eq!(statuses(&get("evil.example", path)), ["200"], "{path}");
     }
-    for host in ["registry.example", "Registry.Example.:7401", "q-0.q.default.svc.cluster.local:7401"] {
+    for host in
+        ["registry.example", "Registry.Example.:7401", "q-0.q.default.svc.cluster.local:7401"]
+    {
         assert_eq!(statuses(&get(host, "/v1/cp/names")), ["200"], "{host}");
     }
-    for host in ["a.registry.example", "evilsvc.cluster.local", "q.svc.cluster.local.evil.example"] {
+    for host in ["a.registry.example", "evilsvc.cluster.local", "q.svc.cluster.local.evil.example"]
+    {
         for path in ["/", "/v1/cp/names", "/v1/faults"] {
             let answer = get(host, path);
-            assert!(answer.contains("unknown_host") && answer.contains(&format!("--allow-host {host}")), "{answer}");
+            assert!(
+                answer.contains("unknown_host") && answer.contains(&format!("--allow-host {host}")),
+                "{answer}"
+            );
         }
     }
     // An allowed host is no allowed origin.
     let page = "GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nOrigin: http://registry.example\r\n\r\n";
     assert!(exchange(nodes.http_port(0), page).contains("foreign_origin"));
-    assert!(stderr(&quorate(&["serve", "--allow-host", "http://a.example"])).contains("without scheme or port"));
+    assert!(
+        stderr(&quorate(&["serve", "--allow-host", "http://a.example"]))
+            .contains("without scheme or port")
+    );
 }
 
 #[test]
@@ -106,7 +128,10 @@ fn a_node_with_1024_descriptors_lives_and_writes_beside_1100_idle_connections() 
     let port = nodes.http_port(0);
     let serve = nodes.command(0);
     let mut limited = std::process::Command::new("sh");
-    limited.args(["-c", "ulimit -n 1024 && exec \"$@\"", "sh"]).arg(serve.get_program()).args(serve.get_args());
+    limited
+        .args(["-c", "ulimit -n 1024 && exec \"$@\"", "sh"])
+        .arg(serve.get_program())
+        .args(serve.get_args());
     let piped = std::process::Stdio::piped;
     // The node ends with its standard input, also if this test fails.
     let mut node = limited.stdin(piped()).stdout(piped()).stderr(piped()).spawn().unwrap();
@@ -116,35 +141,50 @@ fn a_node_with_1024_descriptors_lives_and_writes_beside_1100_idle_connections() 
     early.write_all(request("HEAD /livez", "").as_bytes()).unwrap();
     assert!(early_lines.any(|line| line.is_empty()));
     let ports = [port, nodes.ports[0].1].repeat(1_100);
-    let idle = ports.iter().map(|port| TcpStream::connect(("127.0.0.1", *port)).unwrap()).collect::<Vec<_>>();
+    let idle = ports
+        .iter()
+        .map(|port| TcpStream::connect(("127.0.0.1", *port)).unwrap())
+        .collect::<Vec<_>>();
     assert_eq!(http(port, "GET", "/livez", "").unwrap().status, 200);
     assert_eq!(http(port, "GET", "/v1/cp/names", "").unwrap().status, 200);
     let metrics = http(port, "GET", "/metrics", "").unwrap().body;
-    for line in ["quorate_http_connections_limit 512", "process_max_fds 1024", "\nprocess_open_fds "] {
+    for line in
+        ["quorate_http_connections_limit 512", "process_max_fds 1024", "\nprocess_open_fds "]
+    {
         assert!(metrics.contains(line), "{line}");
     }
     early.write_all(request("PUT /v1/cp/names/a", r#"{"owner":"o"}"#).as_bytes()).unwrap();
     assert_eq!(early_lines.next().unwrap(), "HTTP/1.1 201 Created");
     drop((idle, node.stdin.take()));
     let log = stderr(&node.wait_with_output().unwrap());
-    assert!(log.contains("leaves room for 512 client connections") && !log.contains("Too many open files"), "{log}");
+    assert!(
+        log.contains("leaves room for 512 client connections")
+            && !log.contains("Too many open files"),
+        "{log}"
+    );
 }
 
 #[test]
 fn a_draining_leader_hands_over_at_once_and_closes_connections_after_their_answer() {
     let nodes = Nodes::start(3, &["--drain-ms", "600000"]);
-    let leader_at = |at| http(nodes.http_port(at), "GET", "/v1/cluster", "").unwrap().json()["leader"].as_u64();
+    let leader_at =
+        |at| http(nodes.http_port(at), "GET", "/v1/cluster", "").unwrap().json()["leader"].as_u64();
     until("a node leads", || leader_at(0).is_some());
     let leader = leader_at(0).unwrap();
     let at = leader as usize - 1;
-    let closes = || exchange(nodes.http_port(at), &request("GET /v1/ap/names", "")).contains("connection: close");
+    let closes = || {
+        exchange(nodes.http_port(at), &request("GET /v1/ap/names", ""))
+            .contains("connection: close")
+    };
     assert!(!closes());
     let pid = rustix::process::Pid::from_raw(nodes.pid(at) as i32).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     until("answers close their connection", closes);
     until("another node leads", || leader_at(at).is_some_and(|next| next != leader));
     assert_eq!(
-        http(nodes.http_port(at), "PUT", "/v1/cp/names/a?timeout_ms=9000", r#"{"owner":"o"}"#).unwrap().status,
+        http(nodes.http_port(at), "PUT", "/v1/cp/names/a?timeout_ms=9000", r#"{"owner":"o"}"#)
+            .unwrap()
+            .status,
         201
     );
 }

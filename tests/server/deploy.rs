@@ -49,7 +49,9 @@ fn check_unit(file: &str, command: &str) {
         return skipped("systemd-analyze is not here");
     };
     assert!(verified.status.success() && stderr(&verified).is_empty(), "{}", stderr(&verified));
-    let judged = run(Command::new("systemd-analyze").args(["security", "--offline=true", "--threshold=20"]).arg(&unit));
+    let judged = run(Command::new("systemd-analyze")
+        .args(["security", "--offline=true", "--threshold=20"])
+        .arg(&unit));
     let judged = judged.unwrap();
     if stderr(&judged).contains("nrecognized option") {
         return skipped("this systemd-analyze judges no unit that is not loaded");
@@ -70,8 +72,9 @@ fn static_program() -> PathBuf {
 
 /// Returns whether an ELF program needs no interpreter, and so no shared library.
 fn is_static(program: &[u8]) -> bool {
-    let number =
-        |at: usize, len: usize| program[at..at + len].iter().rev().fold(0_usize, |n, b| n << 8 | usize::from(*b));
+    let number = |at: usize, len: usize| {
+        program[at..at + len].iter().rev().fold(0_usize, |n, b| n << 8 | usize::from(*b))
+    };
     let at = number(32, 8);
     let size = number(54, 2);
     let count = number(56, 2);
@@ -117,8 +120,11 @@ impl Project {
     /// Finds a node's container by its labels, because its name depends on compose's version.
     fn container(&self, node: u8) -> String {
         let labels = [("project", self.name.clone()), ("service", format!("node-{node}"))];
-        let [project, service] = labels.map(|(key, value)| format!("label=com.docker.compose.{key}={value}"));
-        self.expect(&["ps", "--all", "--quiet", "--filter", &project, "--filter", &service]).trim().to_owned()
+        let [project, service] =
+            labels.map(|(key, value)| format!("label=com.docker.compose.{key}={value}"));
+        self.expect(&["ps", "--all", "--quiet", "--filter", &project, "--filter", &service])
+            .trim()
+            .to_owned()
     }
 
     fn network(&self) -> String {
@@ -141,7 +147,11 @@ impl Project {
             if code == 0 && said.contains(expected) {
                 return;
             }
-            assert!(begun.elapsed() < SOON, "node {node}, {args:?}: {code}, {said}\n{}", self.logs(node));
+            assert!(
+                begun.elapsed() < SOON,
+                "node {node}, {args:?}: {code}, {said}\n{}",
+                self.logs(node)
+            );
             sleep(Duration::from_millis(200));
         }
     }
@@ -195,12 +205,16 @@ fn the_static_program_makes_the_syncs_of_sled_real() {
 #[ignore = "long: builds a static program and an image"]
 fn five_containers_survive_a_partition_made_by_the_engine() {
     let compose = [&["docker-compose"][..], &["docker", "compose"]];
-    let compose = compose.into_iter().find(|way| answers(way[0], &[&way[1..], &["version"]].concat()));
-    let (true, true, Some(compose)) = (cfg!(target_os = "linux"), answers("docker", &["version"]), compose) else {
+    let compose =
+        compose.into_iter().find(|way| answers(way[0], &[&way[1..], &["version"]].concat()));
+    let (true, true, Some(compose)) =
+        (cfg!(target_os = "linux"), answers("docker", &["version"]), compose)
+    else {
         return skipped("no Docker engine with compose is here");
     };
     let program = static_program();
-    let project = Project { name: format!("quorate-test-{}", std::process::id()), compose, dir: temporary() };
+    let project =
+        Project { name: format!("quorate-test-{}", std::process::id()), compose, dir: temporary() };
     assert!(is_static(&fs::read(&program).unwrap()) && !is_static(&fs::read(QUORATE).unwrap()));
     let context = project.dir.path();
     fs::copy(&program, context.join("quorate")).unwrap();
@@ -232,15 +246,27 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
     project.until(4, &["register", "there", "--owner", "t", "--mode", "ap"], "t");
     let mut surely_not = true;
     for node in [1, 2] {
-        let (code, said) = project.at(node, &["register", "minority", "--owner", "n", "--timeout-ms", "3000"]);
+        let (code, said) =
+            project.at(node, &["register", "minority", "--owner", "n", "--timeout-ms", "3000"]);
         assert!(code == 2 || code == 3, "node {node} has not refused: {code}, {said}");
         surely_not &= code == 3;
         project.until(node, &["whereis", "before", "--consistency", "stale"], "o");
-        project.until(node, &["register", &format!("here-{node}"), "--owner", "h", "--mode", "ap"], "h");
+        project.until(
+            node,
+            &["register", &format!("here-{node}"), "--owner", "h", "--mode", "ap"],
+            "h",
+        );
     }
     for node in [1, 2] {
         let alias = format!("node-{node}");
-        project.expect(&["network", "connect", "--alias", &alias, &project.network(), &project.container(node)]);
+        project.expect(&[
+            "network",
+            "connect",
+            "--alias",
+            &alias,
+            &project.network(),
+            &project.container(node),
+        ]);
     }
     for node in 1..=5 {
         project.until(node, &["whereis", "majority"], "m");

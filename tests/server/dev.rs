@@ -57,7 +57,8 @@ impl Dev {
     fn process(&self, node: u16) -> Pid {
         self.says("Ctrl-C ends the cluster");
         let said = self.said();
-        let line = said.lines().find(|line| line.starts_with(&format!("node {node} serves"))).unwrap();
+        let line =
+            said.lines().find(|line| line.starts_with(&format!("node {node} serves"))).unwrap();
         Pid::from_raw(line.rsplit(' ').next().unwrap().parse().unwrap()).unwrap()
     }
 
@@ -93,8 +94,10 @@ pub fn free_ports() -> u16 {
 
 /// Returns whether the process runs. A process that has ended may still be in the list.
 fn runs(process: Pid) -> bool {
-    let status =
-        Command::new("ps").args(["-o", "stat=", "-p", &process.as_raw_nonzero().to_string()]).output().unwrap();
+    let status = Command::new("ps")
+        .args(["-o", "stat=", "-p", &process.as_raw_nonzero().to_string()])
+        .output()
+        .unwrap();
     !matches!(status.stdout.first(), None | Some(b'Z'))
 }
 
@@ -140,7 +143,9 @@ fn dev_starts_without_a_removed_node_and_can_add_another() {
     dev.process(4);
     until("node 4 votes", || {
         let said = run(port, &["cluster"]);
-        String::from_utf8_lossy(&said.stdout).lines().any(|line| line.contains("voter") && line.starts_with('4'))
+        String::from_utf8_lossy(&said.stdout)
+            .lines()
+            .any(|line| line.contains("voter") && line.starts_with('4'))
     });
     expect(port + 3, &["whereis", "x"], 0, "y");
     assert_eq!(dev.end(), Some(0));
@@ -153,7 +158,8 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     let dev = Dev::start(&dir, port, &["--nodes", "3"]);
     dev.says("Ctrl-C ends the cluster");
     let first = port.to_string();
-    let local = |args: &[&str], code| expect(port, &[args, &["--http-port", &first]].concat(), code, "");
+    let local =
+        |args: &[&str], code| expect(port, &[args, &["--http-port", &first]].concat(), code, "");
     let register = |node: u16, name: &str, mode: &str| {
         run(port + node - 1, &["register", name, "--owner", "me", "--mode", mode]).status.code()
     };
@@ -183,7 +189,10 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     // Nodes can be named by their role, and several at once.
     assert!(local(&["pause", "leader"], 0).contains("is paused"));
     assert_eq!(local(&["resume", "all"], 0).lines().count(), 3);
-    assert_eq!(local(&["resume", "1", "3"], 0), "node 1 is running again\nnode 3 is running again\n");
+    assert_eq!(
+        local(&["resume", "1", "3"], 0),
+        "node 1 is running again\nnode 3 is running again\n"
+    );
     expect(port, &["kill", "first", "--http-port", &first], 64, "or `leader`, or `all`");
     // The variable that moves the cluster also moves the commands that ask it.
     for command in ["status", "names", "health"] {
@@ -198,7 +207,9 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     local(&["cut", "one"], 64);
     // A web page must not control the cluster, unless a node has served it.
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    for (origin, status) in [("http://evil.example", 403), (&*format!("http://localhost:{port}"), 200)] {
+    for (origin, status) in
+        [("http://evil.example", 403), (&*format!("http://localhost:{port}"), 200)]
+    {
         let control = ([127, 0, 0, 1], port - 1).into();
         let headers = [("Origin", origin)];
         let answer = runtime.block_on(raw::send(control, "POST", "/nodes/1/resume", &headers, b""));
@@ -220,7 +231,9 @@ fn the_control_port_is_open_before_any_node_is() {
     let starting = Pid::from_child(&dev.child);
     kill_process(starting, Signal::STOP).unwrap();
     let mut kill = Command::new(QUORATE);
-    kill.args(["kill", "3", "--http-port", &dev.port.to_string()]).stdout(Stdio::null()).stderr(Stdio::piped());
+    kill.args(["kill", "3", "--http-port", &dev.port.to_string()])
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut kill = kill.spawn().unwrap();
     let said = BufReader::new(kill.stderr.as_mut().unwrap()).lines().next();
     kill_process(starting, Signal::CONT).unwrap();
@@ -241,7 +254,10 @@ fn a_port_in_use_is_an_error_that_names_the_flag() {
 
 fn without_endpoints(port: u16, args: &str) -> Command {
     let mut command = Command::new(QUORATE);
-    command.args(args.split(' ')).env("QUORATE_DEV_PORT", port.to_string()).env_remove("QUORATE_ENDPOINTS");
+    command
+        .args(args.split(' '))
+        .env("QUORATE_DEV_PORT", port.to_string())
+        .env_remove("QUORATE_ENDPOINTS");
     command
 }
 
@@ -250,10 +266,13 @@ fn commands_without_endpoints_work_while_the_first_server_is_down() {
     let dir = temporary();
     let dev = Dev::start(&dir, free_ports(), &["--nodes", "3"]);
     dev.says("Ctrl-C ends the cluster");
-    let succeeds = |args: &str| without_endpoints(dev.port, args).output().unwrap().status.success();
+    let succeeds =
+        |args: &str| without_endpoints(dev.port, args).output().unwrap().status.success();
     for fault in ["pause 1", "kill 1"] {
         assert!(succeeds(fault));
-        for args in ["names", "register x --owner y", "lock job --no-wait -- true", "cluster", "usage"] {
+        for args in
+            ["names", "register x --owner y", "lock job --no-wait -- true", "cluster", "usage"]
+        {
             until(args, || succeeds(args));
         }
     }
@@ -264,35 +283,48 @@ fn commands_without_endpoints_work_while_the_first_server_is_down() {
 #[test]
 fn another_program_on_the_control_port_cannot_divert_access_tokens() {
     let dir = temporary();
-    let rights = Rights { name: "root".parse().unwrap(), read: Vec::new(), write: Vec::new(), admin: true };
+    let rights =
+        Rights { name: "root".parse().unwrap(), read: Vec::new(), write: Vec::new(), admin: true };
     let credential = create_credential(&rights);
     let file = dir.path().join("credentials");
     std::fs::write(&file, &credential.line).unwrap();
     let port = free_ports();
-    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(port, port + 100)], &["--credentials", file.to_str().unwrap()]);
+    let mut nodes = Nodes::unstarted(
+        "127.0.0.1",
+        vec![(port, port + 100)],
+        &["--credentials", file.to_str().unwrap()],
+    );
     nodes.restart(0);
     nodes.wait_ready(0);
 
     let control = TcpListener::bind(("127.0.0.1", port - 1)).unwrap();
-    let body = json!([{"node": 1, "url": "http://127.0.0.1:1", "condition": "running"}]).to_string();
+    let body =
+        json!([{"node": 1, "url": "http://127.0.0.1:1", "condition": "running"}]).to_string();
     std::thread::spawn(move || {
         for mut stream in control.incoming().flatten() {
             BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-            let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            let _ =
+                write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         }
     });
     let error = stderr(&without_endpoints(port, "names").output().unwrap());
     assert!(error.contains("--credential-file"), "{error}");
 
     nodes.kill(0);
-    let is_diverted = |command: &mut Command| stderr(&command.output().unwrap()).contains("127.0.0.1:1:");
+    let is_diverted =
+        |command: &mut Command| stderr(&command.output().unwrap()).contains("127.0.0.1:1:");
     let mut names = without_endpoints(port, "names --timeout-ms 100");
     until("the list is well-formed", || is_diverted(&mut names));
     assert!(!is_diverted(names.env("QUORATE_CREDENTIAL", &credential.token)));
 
     // An agent may have no access token of its own, and still forwards those of its callers.
     let mut command = agent::command(&[], &["--timeout-ms", "300"]);
-    let agent = Agent::spawn(command.env("QUORATE_DEV_PORT", port.to_string()).env_remove("QUORATE_ENDPOINTS"));
+    let agent = Agent::spawn(
+        command.env("QUORATE_DEV_PORT", port.to_string()).env_remove("QUORATE_ENDPOINTS"),
+    );
     let error = agent.get("/v1/kv/a").body;
-    assert!(error.contains(&format!("127.0.0.1:{port}")) && !error.contains("127.0.0.1:1:"), "{error}");
+    assert!(
+        error.contains(&format!("127.0.0.1:{port}")) && !error.contains("127.0.0.1:1:"),
+        "{error}"
+    );
 }

@@ -24,12 +24,18 @@ struct NodesOnDisks(Nodes);
 
 impl NodesOnDisks {
     fn start(program: &Path, count: usize, disk_mib: u64) -> Self {
-        let mut nodes = Nodes::unstarted("127.0.0.1", (0..count).map(|_| (free_port(), free_port())).collect(), &[]);
+        let mut nodes = Nodes::unstarted(
+            "127.0.0.1",
+            (0..count).map(|_| (free_port(), free_port())).collect(),
+            &[],
+        );
         nodes.program = program.to_owned();
         for at in 0..count {
             fs::create_dir(nodes.data(at)).unwrap();
             let size = format!("size={disk_mib}M");
-            run(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(nodes.data(at)));
+            run(Command::new("mount")
+                .args(["-t", "tmpfs", "-o", &size, "none"])
+                .arg(nodes.data(at)));
             nodes.restart(at);
         }
         (0..count).for_each(|at| nodes.wait_ready(at));
@@ -46,7 +52,8 @@ impl Drop for NodesOnDisks {
 }
 
 fn call(nodes: &Nodes, at: usize, method: &str, path: &str, body: &str) -> Answer {
-    http(nodes.http_port(at), method, path, body).unwrap_or_else(|error| panic!("{error}:\n{}", nodes.log(at)))
+    http(nodes.http_port(at), method, path, body)
+        .unwrap_or_else(|error| panic!("{error}:\n{}", nodes.log(at)))
 }
 
 fn status(nodes: &Nodes, at: usize) -> Value {
@@ -55,8 +62,10 @@ fn status(nodes: &Nodes, at: usize) -> Value {
 
 /// Takes all free space on a node's disk, as a flood of logs does.
 fn fill(nodes: &Nodes, at: usize) {
-    let mut filler = File::options().create(true).append(true).open(nodes.data(at).join("filler")).unwrap();
-    let error = std::iter::repeat_with(|| filler.write_all(&[7; 1 << 16])).find_map(Result::err).unwrap();
+    let mut filler =
+        File::options().create(true).append(true).open(nodes.data(at).join("filler")).unwrap();
+    let error =
+        std::iter::repeat_with(|| filler.write_all(&[7; 1 << 16])).find_map(Result::err).unwrap();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
 }
 
@@ -84,10 +93,23 @@ impl TableShape {
         self.send(nodes, batch, 9_000, |name| json!({"unregister": {"name": name}}))
     }
 
-    fn send(&self, nodes: &Nodes, batch: usize, timeout_ms: u64, command: impl Fn(String) -> Value) -> Answer {
-        let commands = Vec::from_iter((0..self.batch_len).map(|at| command(format!("name/{batch}/{at}"))));
+    fn send(
+        &self,
+        nodes: &Nodes,
+        batch: usize,
+        timeout_ms: u64,
+        command: impl Fn(String) -> Value,
+    ) -> Answer {
+        let commands =
+            Vec::from_iter((0..self.batch_len).map(|at| command(format!("name/{batch}/{at}"))));
         let path = format!("/v1/cp/batch?timeout_ms={timeout_ms}");
-        call(nodes, batch % nodes.ports.len(), "POST", &path, &json!({"commands": commands}).to_string())
+        call(
+            nodes,
+            batch % nodes.ports.len(),
+            "POST",
+            &path,
+            &json!({"commands": commands}).to_string(),
+        )
     }
 }
 
@@ -114,7 +136,9 @@ pub fn assert_survives_a_full_disk(program: &Path) {
     });
     let nodes = &mut attempt.as_mut().unwrap().0;
     until("it says why", || nodes.log(0).contains("is full: cp has stopped on this node"));
-    until("writes are rejected", || call(nodes, 0, "DELETE", "/v1/cp/names/none?timeout_ms=200", "").status == 507);
+    until("writes are rejected", || {
+        call(nodes, 0, "DELETE", "/v1/cp/names/none?timeout_ms=200", "").status == 507
+    });
     assert_eq!(call(nodes, 0, "PUT", "/v1/ap/names/a", OWNER).status, 201);
     make_room(nodes, 0);
     until("cp has resumed", || call(nodes, 0, "PUT", "/v1/cp/names/after", OWNER).status < 300);
@@ -124,7 +148,8 @@ pub fn assert_survives_a_full_disk(program: &Path) {
     fill(nodes, 0);
     nodes.restart(0);
     until("ap has started", || {
-        http(nodes.http_port(0), "PUT", "/v1/ap/names/a", OWNER).is_ok_and(|answer| answer.status == 201)
+        http(nodes.http_port(0), "PUT", "/v1/ap/names/a", OWNER)
+            .is_ok_and(|answer| answer.status == 201)
     });
     assert!(call(nodes, 0, "GET", "/readyz", "").body.contains("disk is full"));
     make_room(nodes, 0);
@@ -154,7 +179,11 @@ fn overwrite(nodes: &Nodes, table: TableShape, time: Duration) -> (Extremes, boo
     let write = |first: usize| {
         let rounds = (first..).step_by(WRITERS).take_while(|_| Instant::now() < until);
         let statuses = Vec::from_iter(rounds.map(|round| table.write(nodes, round, 9_000).status));
-        assert!(statuses.iter().all(|status| matches!(status, 200 | 507)), "{statuses:?}\n{}", nodes.log(0));
+        assert!(
+            statuses.iter().all(|status| matches!(status, 200 | 507)),
+            "{statuses:?}\n{}",
+            nodes.log(0)
+        );
         statuses.contains(&507)
     };
     scope(|threads| {
@@ -168,7 +197,13 @@ fn overwrite(nodes: &Nodes, table: TableShape, time: Duration) -> (Extremes, boo
             }
             sleep(Duration::from_millis(5));
         }
-        (extremes, writers.into_iter().map(|writer| writer.join().unwrap()).fold(false, |any, one| any | one))
+        (
+            extremes,
+            writers
+                .into_iter()
+                .map(|writer| writer.join().unwrap())
+                .fold(false, |any, one| any | one),
+        )
     })
 }
 
@@ -192,7 +227,10 @@ fn s4_writes_at_full_speed_never_fill_a_small_disk_and_sled_keeps_within_its_bou
         let found = status(nodes, 0);
         let snapshot = found["cp"]["snapshot_bytes"].as_u64().unwrap();
         let in_memory = found["memory"]["cp_table"]["used_bytes"].as_u64().unwrap();
-        println!("{count} on {disk_mib} MiB, {table:?}: table {in_memory}, snapshot {snapshot}, {extremes:?}");
+        println!(
+            "{count} on {disk_mib} MiB, {table:?}: table {in_memory}, snapshot {snapshot}, \
+             {extremes:?}"
+        );
         assert_eq!(was_rejected, !fits);
         assert!(snapshot <= in_memory);
         assert!(extremes.free >= 8 * MIB);

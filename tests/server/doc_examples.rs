@@ -28,8 +28,11 @@ const MARK: char = '\u{1}';
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// The languages of whole programs, what each needs, and what runs a program from standard input.
 /// `{clients}` is the directory of that name.
-const LANGUAGES: [(&str, &str, &str); 1] =
-    [("python", "python3", "env PYTHONPATH={clients}/python PYTHONDONTWRITEBYTECODE=1 python3 -u -")];
+const LANGUAGES: [(&str, &str, &str); 1] = [(
+    "python",
+    "python3",
+    "env PYTHONPATH={clients}/python PYTHONDONTWRITEBYTECODE=1 python3 -u -",
+)];
 /// The first ports for clients and for nodes on the pages.
 const PRINTED_PORTS: [u16; 2] = [7401, 7501];
 /// The pages whose examples register names without a lease.
@@ -51,7 +54,8 @@ struct DocCommand {
 impl DocCommand {
     /// Returns true if the command continues in the next line.
     fn is_open(&self) -> bool {
-        self.output.is_empty() && (self.command.ends_with('\\') || self.command.matches('\'').count() % 2 == 1)
+        self.output.is_empty()
+            && (self.command.ends_with('\\') || self.command.matches('\'').count() % 2 == 1)
     }
 }
 
@@ -61,10 +65,17 @@ fn blocks(page: &str) -> Vec<Block> {
     let mut lines = page.lines().enumerate();
     while let Some((number, line)) = lines.next() {
         let Some(language) = line.strip_prefix("```") else {
-            comment = line.strip_prefix("<!-- ").and_then(|line| line.strip_suffix(" -->")).unwrap_or_default();
+            comment = line
+                .strip_prefix("<!-- ")
+                .and_then(|line| line.strip_suffix(" -->"))
+                .unwrap_or_default();
             continue;
         };
-        let text = lines.by_ref().map(|(_, line)| line).take_while(|line| *line != "```").collect::<Vec<_>>();
+        let text = lines
+            .by_ref()
+            .map(|(_, line)| line)
+            .take_while(|line| *line != "```")
+            .collect::<Vec<_>>();
         let commands = match language {
             "sh" | "console" => commands(&text, language == "console"),
             _ => program(language, &text).into_iter().collect(),
@@ -79,11 +90,19 @@ fn blocks(page: &str) -> Vec<Block> {
 fn commands(lines: &[&str], is_console: bool) -> Vec<DocCommand> {
     let mut commands = Vec::<DocCommand>::new();
     for line in lines {
-        let begun = if is_console { line.strip_prefix("$ ") } else { Some(*line).filter(|_| !line.starts_with("# ")) };
+        let begun = if is_console {
+            line.strip_prefix("$ ")
+        } else {
+            Some(*line).filter(|_| !line.starts_with("# "))
+        };
         match (begun, commands.last_mut()) {
             (_, Some(last)) if last.is_open() => last.command += &format!("\n{line}"),
-            (Some(command), _) => commands.push(DocCommand { command: command.to_owned(), output: String::new() }),
-            (None, Some(last)) => last.output += &format!("{}\n", if is_console { line } else { &line[2..] }),
+            (Some(command), _) => {
+                commands.push(DocCommand { command: command.to_owned(), output: String::new() })
+            }
+            (None, Some(last)) => {
+                last.output += &format!("{}\n", if is_console { line } else { &line[2..] })
+            }
             (None, None) => panic!("an output without a command: {line}"),
         }
     }
@@ -131,7 +150,13 @@ struct Run {
 impl Run {
     fn new(port: u16) -> Self {
         let agent_ports = [free_port(), free_port()];
-        Self { dir: temporary(), port, agent_ports, streams: Vec::new(), differences: String::new() }
+        Self {
+            dir: temporary(),
+            port,
+            agent_ports,
+            streams: Vec::new(),
+            differences: String::new(),
+        }
     }
 
     /// Returns the printed ports, each with the one that is used instead.
@@ -158,27 +183,50 @@ impl Run {
             .env("QUORATE_CONSUL", format!("127.0.0.1:{}", self.agent_ports[0]))
             .env("QUORATE_DNS", format!("127.0.0.1:{}", self.agent_ports[1]))
             .env("QUORATE_HTTP", format!("127.0.0.1:{}", self.port))
-            .env("QUORATE_PEER", format!("127.0.0.1:{}", self.port + PRINTED_PORTS[1] - PRINTED_PORTS[0]))
+            .env(
+                "QUORATE_PEER",
+                format!("127.0.0.1:{}", self.port + PRINTED_PORTS[1] - PRINTED_PORTS[0]),
+            )
             .stdin(Stdio::null());
         shell
     }
 
     /// Returns where the output differs from the page.
-    fn difference(&self, line: usize, printed: &DocCommand, output: &str, code: &str) -> Option<String> {
+    fn difference(
+        &self,
+        line: usize,
+        printed: &DocCommand,
+        output: &str,
+        code: &str,
+    ) -> Option<String> {
         let output = self.ports().fold(output.to_owned(), |output, (printed, used)| {
             let hosts = ["127.0.0.1", "localhost"].into_iter();
-            hosts.fold(output, |output, host| output.replace(&format!("{host}:{used}"), &format!("{host}:{printed}")))
+            hosts.fold(output, |output, host| {
+                output.replace(&format!("{host}:{used}"), &format!("{host}:{printed}"))
+            })
         });
         // Where the page shows no output, the command has to succeed.
-        let is_right = if printed.output.is_empty() { code == "0" } else { is_as_printed(&printed.output, &output) };
+        let is_right = if printed.output.is_empty() {
+            code == "0"
+        } else {
+            is_as_printed(&printed.output, &output)
+        };
         let DocCommand { command, output: wanted } = printed;
-        (!is_right).then(|| format!("\nline {line}: {command}\nprinted:\n{wanted}in fact, with code {code}:\n{output}"))
+        (!is_right).then(|| {
+            format!(
+                "\nline {line}: {command}\nprinted:\n{wanted}in fact, with code {code}:\n{output}"
+            )
+        })
     }
 
     /// Runs the commands of a block in one shell. Returns where they differ from the page.
     fn play(&self, block: &Block) -> String {
         let mark = "code=$?; printf '\\001%s\\n' $code; (exit $code)";
-        let script = block.commands.iter().map(|printed| format!("{}\n{mark}\n", printed.command)).collect::<String>();
+        let script = block
+            .commands
+            .iter()
+            .map(|printed| format!("{}\n{mark}\n", printed.command))
+            .collect::<String>();
         let output = String::from_utf8(self.shell(&script).output().unwrap().stdout).unwrap();
         let mut rest = output.as_str();
         let commands = block.commands.iter().map(|printed| {
@@ -200,7 +248,9 @@ impl Run {
             "stays open" => {
                 let stream = self.open(block.line, block.commands.remove(0));
                 let begun = Instant::now();
-                while begun.elapsed() < STREAM_OPENS && fs::metadata(&stream.output).unwrap().len() == 0 {
+                while begun.elapsed() < STREAM_OPENS
+                    && fs::metadata(&stream.output).unwrap().len() == 0
+                {
                     sleep(POLL_PERIOD);
                 }
                 self.streams.push(stream);
@@ -208,7 +258,10 @@ impl Run {
             comment => {
                 let begun = Instant::now();
                 let mut differences = self.play(&block);
-                while !differences.is_empty() && comment == "takes a moment" && begun.elapsed() < SOON {
+                while !differences.is_empty()
+                    && comment == "takes a moment"
+                    && begun.elapsed() < SOON
+                {
                     sleep(POLL_PERIOD);
                     differences = self.play(&block);
                 }
@@ -230,7 +283,8 @@ impl Run {
         loop {
             let output = fs::read_to_string(&stream.output).unwrap();
             // A node's log and its output have no order between them. More may follow.
-            let is_shown = |line: &&str| !line.contains(" INFO ") || stream.printed.output.contains(" INFO ");
+            let is_shown =
+                |line: &&str| !line.contains(" INFO ") || stream.printed.output.contains(" INFO ");
             let output = output
                 .split_inclusive('\n')
                 .filter(is_shown)
@@ -255,7 +309,8 @@ impl Run {
                 self.block(block);
             }
         }
-        self.differences += &self.streams.iter().map(|stream| self.wait_for(stream)).collect::<String>();
+        self.differences +=
+            &self.streams.iter().map(|stream| self.wait_for(stream)).collect::<String>();
         assert!(self.differences.is_empty(), "{page}:\n{}", self.differences);
         assert!(count >= least, "only {count} commands of {page} were run");
     }
@@ -263,7 +318,10 @@ impl Run {
 
 fn is_as_printed(printed: &str, real: &str) -> bool {
     printed.lines().count() == real.lines().count()
-        && printed.lines().zip(real.lines()).all(|(printed, real)| fits(&plain(printed), &plain(real)))
+        && printed
+            .lines()
+            .zip(real.lines())
+            .all(|(printed, real)| fits(&plain(printed), &plain(real)))
 }
 
 /// Returns the line without what differs from run to run: times, the width of columns, and
@@ -311,13 +369,16 @@ fn assert_blocks_no_other_page(page: &str, port: u16) {
     for path in ["/v1/cp/names?consistency=stale", "/v1/ap/names"] {
         // No page stops the third server, or cuts it off.
         let list = http(port + 2, "GET", path, "").unwrap().json();
-        let permanent = list["names"].as_array().unwrap().iter().filter(|entry| entry["lease"].is_null());
+        let permanent =
+            list["names"].as_array().unwrap().iter().filter(|entry| entry["lease"].is_null());
         left.extend(permanent.map(|entry| entry["name"].as_str().unwrap().to_owned()));
     }
     assert!(!left.is_empty(), "{page} leaves no name behind: remove it from TOURS");
 
     let docs = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let pages = docs.chain([root().join("README.md")]).filter(|path| path.extension() == Some("md".as_ref()));
+    let pages = docs
+        .chain([root().join("README.md")])
+        .filter(|path| path.extension() == Some("md".as_ref()));
     for other in pages.filter(|other| !other.ends_with(page)) {
         let text = fs::read_to_string(&other).unwrap();
         let code = text.split("```").skip(1).step_by(2).collect::<String>();
@@ -341,18 +402,29 @@ fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
     let is_accepted = |command: &str| {
         let args = command.split_once(" compare ").unwrap().1.replace("netns", "loopback");
         let mut compare = Command::new(QUORATE);
-        let done = compare.arg("compare").args(args.split(' ')).arg("--out").arg(used.path()).output().unwrap();
+        let done = compare
+            .arg("compare")
+            .args(args.split(' '))
+            .arg("--out")
+            .arg(used.path())
+            .output()
+            .unwrap();
         String::from_utf8_lossy(&done.stderr).contains("already exists and is not empty")
     };
-    let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
-    let cells = readme.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`'));
+    let readme =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
+    let cells =
+        readme.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`'));
     let commands = cells.filter(|cell| cell.contains(" compare --")).collect::<Vec<_>>();
     assert_eq!(commands.len(), 5, "{commands:?}");
     for command in commands {
         assert!(is_accepted(command), "{command}");
         assert_eq!(command.starts_with("sudo "), command.contains("--net netns"), "{command}");
     }
-    assert!(!is_accepted("quorate compare --systems 2pc,4pc") && !is_accepted("quorate compare --system 2pc"));
+    assert!(
+        !is_accepted("quorate compare --systems 2pc,4pc")
+            && !is_accepted("quorate compare --system 2pc")
+    );
 }
 
 #[test]
@@ -410,7 +482,11 @@ fn output_that_differs_from_the_page_is_detected() {
     assert!(differences("one more").contains("echo 'one\ntwo'\nprinted:\none more\n"));
     if !lacks("python3") {
         let page = "```python\nprint('one')  # prints: two\n```\n";
-        assert!(Run::new(free_ports()).play(&blocks(page)[0]).contains("printed:\ntwo\nin fact, with code 0:\none\n"));
+        assert!(
+            Run::new(free_ports())
+                .play(&blocks(page)[0])
+                .contains("printed:\ntwo\nin fact, with code 0:\none\n")
+        );
     }
     let failing = &blocks("text\n\n```console\n$ false\n```\n")[0];
     assert!(Run::new(free_ports()).play(failing).contains("with code 1"));

@@ -61,7 +61,10 @@ fn kill_all_again_and_again(rounds: usize) {
             // Each round kills the nodes at a different point of the disk's and Raft's work.
             let begun = Instant::now();
             while acknowledged.lock().unwrap().len() < before + 5 + 3 * round {
-                assert!(begun.elapsed() < Duration::from_secs(20), "nothing is acknowledged any more");
+                assert!(
+                    begun.elapsed() < Duration::from_secs(20),
+                    "nothing is acknowledged any more"
+                );
                 std::thread::sleep(Duration::from_millis(1));
             }
             nodes.kill_all();
@@ -76,21 +79,32 @@ fn kill_all_again_and_again(rounds: usize) {
         // Check this round's names now, and all names at the end.
         let all = acknowledged.lock().unwrap().clone();
         let prefix = format!("r{round}-");
-        let looked_at = all.iter().filter(|(name, _)| round + 1 == rounds || name.starts_with(&prefix));
+        let looked_at =
+            all.iter().filter(|(name, _)| round + 1 == rounds || name.starts_with(&prefix));
         for (at, (name, owner)) in looked_at.enumerate() {
-            let answer = http(nodes.http_port(at % 3), "GET", &format!("/v1/cp/names/{name}"), "").unwrap();
-            assert_eq!(answer.status, 200, "{name} of round {round} was acknowledged and is lost: {}", answer.body);
+            let answer =
+                http(nodes.http_port(at % 3), "GET", &format!("/v1/cp/names/{name}"), "").unwrap();
+            assert_eq!(
+                answer.status, 200,
+                "{name} of round {round} was acknowledged and is lost: {}",
+                answer.body
+            );
             assert_eq!(answer.json()["owner"], **owner);
         }
     }
-    println!("{} acknowledged registrations survived {rounds} kills of all nodes", acknowledged.lock().unwrap().len());
+    println!(
+        "{} acknowledged registrations survived {rounds} kills of all nodes",
+        acknowledged.lock().unwrap().len()
+    );
 }
 
 /// Runs `strace` on a node, and checks the order of system calls for one acknowledged write.
 #[test]
 fn strace_shows_fdatasync_between_append_and_acknowledgement() {
     use std::process::{Command, Stdio};
-    if !cfg!(target_os = "linux") || Command::new("strace").arg("-V").stdout(Stdio::null()).status().is_err() {
+    if !cfg!(target_os = "linux")
+        || Command::new("strace").arg("-V").stdout(Stdio::null()).status().is_err()
+    {
         skipped("strace is not installed (apt-get install strace)");
         return;
     }
@@ -103,7 +117,8 @@ fn strace_shows_fdatasync_between_append_and_acknowledgement() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let answers = || std::fs::read_to_string(&trace).unwrap_or_default().matches("201 Created").count();
+    let answers =
+        || std::fs::read_to_string(&trace).unwrap_or_default().matches("201 Created").count();
     let begun = Instant::now();
     let mut number = 0;
     // strace attaches to one thread at a time and does not report when it is done. Write until it
@@ -111,7 +126,9 @@ fn strace_shows_fdatasync_between_append_and_acknowledgement() {
     while answers() < 3 && begun.elapsed() < Duration::from_secs(10) {
         number += 1;
         let body = "{\"owner\":\"traced\"}";
-        let answer = http(nodes.http_port(0), "PUT", &format!("/v1/cp/names/traced-{number}"), body).unwrap();
+        let answer =
+            http(nodes.http_port(0), "PUT", &format!("/v1/cp/names/traced-{number}"), body)
+                .unwrap();
         assert_eq!(answer.status, 201);
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -125,10 +142,12 @@ fn strace_shows_fdatasync_between_append_and_acknowledgement() {
     let lines = trace.lines().collect::<Vec<_>>();
     let answered = lines.iter().rposition(|line| line.contains("201 Created")).unwrap();
     let before = &lines[..answered];
-    let earlier_answer = before.iter().rposition(|line| line.contains("201 Created")).map_or(0, |at| at + 1);
+    let earlier_answer =
+        before.iter().rposition(|line| line.contains("201 Created")).map_or(0, |at| at + 1);
     let this_write = &before[earlier_answer..];
     let appended = this_write.iter().position(|line| line.contains("traced"));
-    let synced = this_write.iter().rposition(|line| line.contains("fdatasync") && line.ends_with("= 0"));
+    let synced =
+        this_write.iter().rposition(|line| line.contains("fdatasync") && line.ends_with("= 0"));
     assert!(
         matches!((appended, synced), (Some(appended), Some(synced)) if appended < synced),
         "no fdatasync between append and acknowledgement:\n{}",

@@ -79,9 +79,18 @@ fn lock_and_register_stop_when_their_name_is_ended_by_force() {
     let mut all = Vec::new();
     for mode in ["cp", "ap"] {
         for force in [&["unregister"][..], &["register", "--owner", "thief", "--takeover"]] {
-            let [locked, registered] = ["lock", "register"].map(|command| format!("{command}-{}", force[0]));
-            let lock = Holding::start(port, mode, &["lock", &locked, "--ttl", "4s", "--", "sleep", "1000"]);
-            let register = Holding::start(port, mode, &["register", &registered, "--owner", "a", "--ttl", "4s"]);
+            let [locked, registered] =
+                ["lock", "register"].map(|command| format!("{command}-{}", force[0]));
+            let lock = Holding::start(
+                port,
+                mode,
+                &["lock", &locked, "--ttl", "4s", "--", "sleep", "1000"],
+            );
+            let register = Holding::start(
+                port,
+                mode,
+                &["register", &registered, "--owner", "a", "--ttl", "4s"],
+            );
             for name in [&locked, &registered] {
                 until("the name is held", || succeeds(port, mode, &["whereis", name]));
                 assert!(succeeds(port, mode, &[force, &[name]].concat()));
@@ -102,7 +111,8 @@ fn join_and_run_join_again_when_their_member_has_vanished() {
     let mut all = Vec::new();
     for mode in ["cp", "ap"] {
         let join = Holding::start(port, mode, &["join", "web", "a:1", "--ttl", "4s"]);
-        let run = ["run", "--group", "web", "--member", "b:1", "--ttl", "4s", "--", "sleep", "1000"];
+        let run =
+            ["run", "--group", "web", "--member", "b:1", "--ttl", "4s", "--", "sleep", "1000"];
         for (holding, member) in [(join, "a:1"), (Holding::start(port, mode, &run), "b:1")] {
             until("the member was there", || succeeds(port, mode, &["leave", "web", member]));
             all.push((holding, mode, member));

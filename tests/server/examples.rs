@@ -61,7 +61,8 @@ fn client(url: &str, mode: Mode) -> Client {
 async fn joins_and_leaves_are_seen_at_another_node() {
     let nodes = Nodes::start(2, &[]);
     let (sender, mut heard) = unbounded_channel();
-    let [one, two] = <[String; 2]>::try_from(urls(&nodes)).unwrap().map(|url| client(&url, Mode::Ap));
+    let [one, two] =
+        <[String; 2]>::try_from(urls(&nodes)).unwrap().map(|url| client(&url, Mode::Ap));
     let alice = tokio::spawn(presence::be_there(one, "alice".to_owned(), move |here| {
         sender.send(here.iter().map(Entry::holder_text).collect::<Vec<_>>().join(" ")).unwrap();
     }));
@@ -127,10 +128,16 @@ fn the_recipes_in_rust_are_parts_of_the_examples() {
     let files = paths.filter(|path| path.is_file());
     let examples = files.map(|file| plain(&fs::read_to_string(file).unwrap())).collect::<Vec<_>>();
     let page = fs::read_to_string(root.join("docs/recipes.md")).unwrap();
-    let parts =
-        page.split("```rust\n").skip(1).map(|rest| plain(rest.split("```").next().unwrap())).collect::<Vec<_>>();
+    let parts = page
+        .split("```rust\n")
+        .skip(1)
+        .map(|rest| plain(rest.split("```").next().unwrap()))
+        .collect::<Vec<_>>();
     assert!(parts.len() >= 3);
     for part in parts {
-        assert!(examples.iter().any(|example| example.contains(&part)), "no example has this:\n{part}");
+        assert!(
+            examples.iter().any(|example| example.contains(&part)),
+            "no example has this:\n{part}"
+        );
     }
 }

@@ -21,7 +21,11 @@ fn small_node(flags: &[&str]) -> Nodes {
 }
 
 /// Starts a node with credentials of these names, and runs a test with their access tokens.
-fn with_tenants<const N: usize>(names: [&str; N], flags: &[&str], test: impl FnOnce(&Nodes, [String; N])) {
+fn with_tenants<const N: usize>(
+    names: [&str; N],
+    flags: &[&str],
+    test: impl FnOnce(&Nodes, [String; N]),
+) {
     let created = names.map(|name| new_credential(&[name, "--write", name]));
     let dir = temporary();
     let file = dir.path().join("credentials");
@@ -41,30 +45,38 @@ fn send(port: u16, text: &str) -> TcpStream {
 /// Reads the status of a response, and nothing more. Returns 0 if the connection was closed.
 fn status(mut stream: &TcpStream) -> u16 {
     let mut start = [0; 12];
-    stream.read_exact(&mut start).map_or(0, |()| String::from_utf8_lossy(&start[9..]).parse().unwrap())
+    stream
+        .read_exact(&mut start)
+        .map_or(0, |()| String::from_utf8_lossy(&start[9..]).parse().unwrap())
 }
 
 fn open(nodes: &Nodes, token: &str, path: &str) -> (u16, TcpStream) {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n\r\n");
+    let request =
+        format!("GET {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n\r\n");
     let stream = send(nodes.http_port(0), &request);
     (status(&stream), stream)
 }
 
 fn is_closed(mut stream: &TcpStream) -> bool {
     stream.set_nonblocking(true).unwrap();
-    !stream.read_to_end(&mut Vec::new()).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+    !stream
+        .read_to_end(&mut Vec::new())
+        .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
 }
 
 fn metric(nodes: &Nodes, name: &str) -> usize {
     let page = http(nodes.http_port(0), "GET", "/metrics", "").unwrap().body;
-    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok()).expect(name) as usize
+    page.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok())
+        .expect(name) as usize
 }
 
 /// Writes or overwrites 4 MB of names.
 fn write_names(nodes: &Nodes, mode: &str, version: usize) {
     let meta = json!({"x": format!("{version:016000}")});
     for batch in 0..5 {
-        let register = |at| json!({"register": {"name": format!("{batch}/{at}"), "owner": "o", "meta": meta}});
+        let register =
+            |at| json!({"register": {"name": format!("{batch}/{at}"), "owner": "o", "meta": meta}});
         let body = json!({"commands": Vec::from_iter((0..50).map(register))}).to_string();
         let path = format!("/v1/{mode}/batch?timeout_ms=20000");
         assert_eq!(http(nodes.http_port(0), "POST", &path, &body).unwrap().status, 200);
@@ -74,17 +86,27 @@ fn write_names(nodes: &Nodes, mode: &str, version: usize) {
 #[test]
 fn m5_one_credential_may_use_all_streams_or_connections_until_another_needs_its_share() {
     for (kind, path) in [("streams", "/v1/cp/watch"), ("connections", "/v1/cp/names")] {
-        with_tenants(["greedy", "honest"], &[&format!("--max-{kind}"), "4"], |nodes, [greedy, honest]| {
-            let first = [(); 5].map(|()| open(nodes, &greedy, path));
-            assert_eq!(first.each_ref().map(|(status, _)| *status), [200, 200, 200, 200, 429]);
-            until("the log names it", || nodes.log(0).contains(&format!("credential greedy holds 4 of 4 {kind}")));
+        with_tenants(
+            ["greedy", "honest"],
+            &[&format!("--max-{kind}"), "4"],
+            |nodes, [greedy, honest]| {
+                let first = [(); 5].map(|()| open(nodes, &greedy, path));
+                assert_eq!(first.each_ref().map(|(status, _)| *status), [200, 200, 200, 200, 429]);
+                until("the log names it", || {
+                    nodes.log(0).contains(&format!("credential greedy holds 4 of 4 {kind}"))
+                });
 
-            let second = [(); 3].map(|()| open(nodes, &honest, path));
-            assert_eq!(second.each_ref().map(|(status, _)| *status), [200, 200, 429]);
-            until("the oldest two have given way", || first[..2].iter().all(|(_, stream)| is_closed(stream)));
-            assert_eq!(open(nodes, &greedy, path).0, 429);
-            assert!(first[2..4].iter().chain(&second[..2]).all(|(_, stream)| !is_closed(stream)));
-        });
+                let second = [(); 3].map(|()| open(nodes, &honest, path));
+                assert_eq!(second.each_ref().map(|(status, _)| *status), [200, 200, 429]);
+                until("the oldest two have given way", || {
+                    first[..2].iter().all(|(_, stream)| is_closed(stream))
+                });
+                assert_eq!(open(nodes, &greedy, path).0, 429);
+                assert!(
+                    first[2..4].iter().chain(&second[..2]).all(|(_, stream)| !is_closed(stream))
+                );
+            },
+        );
     }
 }
 
@@ -92,8 +114,8 @@ fn m5_one_credential_may_use_all_streams_or_connections_until_another_needs_its_
 fn m5_the_only_credential_gets_all_requests() {
     with_tenants(["only"], &["--max-in-flight", "4"], |nodes, [token]| {
         let head = format!(
-            "PUT /v1/cp/names/only?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n\
-             Expect: 100-continue\r\nContent-Length: 9\r\n\r\n"
+            "PUT /v1/cp/names/only?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\n\
+             Authorization: Bearer {token}\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n"
         );
         let begun = [(); 5].map(|()| {
             let stream = send(nodes.http_port(0), &head);
@@ -161,7 +183,8 @@ fn m5_an_old_table_and_waiting_messages_count_for_the_stream_that_keeps_them() {
 
     let _inbox = open(&nodes, "", "/v1/cp/inbox/o");
     let message = json!({"message": "x".repeat(60_000)}).to_string();
-    let deliver = || http(nodes.http_port(0), "POST", "/v1/cp/names/0%2F0/messages", &message).unwrap();
+    let deliver =
+        || http(nodes.http_port(0), "POST", "/v1/cp/names/0%2F0/messages", &message).unwrap();
     until("the inbox is full", || deliver().json()["receivers"] == 0);
     until("the messages count", || charged() > 1_200_000);
 }

@@ -16,14 +16,20 @@ fn enter_namespace() -> bool {
         run("ip", &["link", "set", "lo", "up"]);
         return true;
     }
-    let check = Command::new("unshare").args(UNSHARE).args(["sh", "-c", "ip link && nft list ruleset"]).output();
+    let check = Command::new("unshare")
+        .args(UNSHARE)
+        .args(["sh", "-c", "ip link && nft list ruleset"])
+        .output();
     if !check.is_ok_and(|check| check.status.success()) {
         skipped("this takes network namespaces, and the programs ip and nft");
         return false;
     }
     let mut inside = Command::new("unshare");
     inside.args(UNSHARE).arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
-    let done = inside.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]).output().unwrap();
+    let done = inside
+        .args(["--exact", std::thread::current().name().unwrap(), "--nocapture"])
+        .output()
+        .unwrap();
     let out = String::from_utf8_lossy(&done.stdout);
     assert!(done.status.success() && out.contains("1 passed"), "{out}{}", stderr(&done));
     false
@@ -44,7 +50,11 @@ fn filter(rule: &str) {
 fn are_all(nodes: &Nodes, state: &str) -> bool {
     nodes.ports.iter().all(|(port, _)| {
         let status = http(*port, "GET", "/v1/cluster", "").unwrap().json();
-        status["nodes"].as_array().unwrap().iter().all(|node| node["state"] == "me" || node["state"] == state)
+        status["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|node| node["state"] == "me" || node["state"] == state)
     })
 }
 
@@ -57,7 +67,14 @@ fn ap_is_one_registry_although_only_tcp_passes() {
     let nodes = Nodes::start(3, &[]);
     until("all peers are alive", || are_all(&nodes, "alive"));
     let register = |at, owner| {
-        http(nodes.http_port(at), "PUT", "/v1/ap/names/job?w=3", &format!(r#"{{"owner":"{owner}"}}"#)).unwrap().status
+        http(
+            nodes.http_port(at),
+            "PUT",
+            "/v1/ap/names/job?w=3",
+            &format!(r#"{{"owner":"{owner}"}}"#),
+        )
+        .unwrap()
+        .status
     };
     assert_eq!([register(0, "a"), register(1, "b"), register(2, "c")], [201, 409, 409]);
 }

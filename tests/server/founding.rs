@@ -17,14 +17,17 @@ fn register(nodes: &Nodes, at: usize, name: &str) {
 }
 
 fn owner(nodes: &Nodes, at: usize, name: &str, level: &str) -> u16 {
-    http(nodes.http_port(at), "GET", &format!("/v1/cp/names/{name}?consistency={level}"), "").unwrap().status
+    http(nodes.http_port(at), "GET", &format!("/v1/cp/names/{name}?consistency={level}"), "")
+        .unwrap()
+        .status
 }
 
 /// Waits until a node says that it does not serve, and why.
 fn waits(nodes: &Nodes, at: usize, why: &str) {
     until(&format!("node {} does not say {why:?}; its log:\n{}", at + 1, nodes.log(at)), || {
         http(nodes.http_port(at), "GET", "/readyz", "").is_ok_and(|answer| {
-            answer.status == 503 && answer.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
+            answer.status == 503
+                && answer.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
         })
     });
 }
@@ -42,14 +45,25 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     lose_disk(&mut nodes, 2);
     waits(&nodes, 2, "remove the member with `quorate cluster remove 3`");
     // A write to that node would reach no other node.
-    assert_eq!(http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status, 503);
+    assert_eq!(
+        http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status,
+        503
+    );
     let why = "node node-3 has come back with an empty disk";
     until("every log says why", || (0..3).all(|at| nodes.log(at).contains(why)));
     let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
-    assert!(status["nodes"][2]["refused"].as_str().is_some_and(|line| line.contains(why)), "{status}");
+    assert!(
+        status["nodes"][2]["refused"].as_str().is_some_and(|line| line.contains(why)),
+        "{status}"
+    );
     let metrics = http(nodes.http_port(2), "GET", "/metrics", "").unwrap();
-    assert!(metrics.status == 200 && metrics.body.contains("\nquorate_cp_has_quorum 0"), "{metrics:?}");
-    until("the others serve", || http(nodes.http_port(0), "GET", "/readyz", "").unwrap().status == 200);
+    assert!(
+        metrics.status == 200 && metrics.body.contains("\nquorate_cp_has_quorum 0"),
+        "{metrics:?}"
+    );
+    until("the others serve", || {
+        http(nodes.http_port(0), "GET", "/readyz", "").unwrap().status == 200
+    });
     assert_eq!(owner(&nodes, 1, "kept", "linearizable"), 200);
 
     // The advice works.
@@ -70,14 +84,18 @@ async fn the_metrics_of_a_waiting_node_need_a_token_too() {
     let (token, line) = made.split_once('\n').unwrap();
     fs::write(&file, line).unwrap();
     let ports = (0..2).map(|_| (free_port(), free_port())).collect();
-    let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--credentials", file.to_str().unwrap()]);
+    let mut nodes =
+        Nodes::unstarted("127.0.0.1", ports, &["--credentials", file.to_str().unwrap()]);
     nodes.restart(0);
     waits(&nodes, 0, &format!("no answer from 127.0.0.1:{} of --seeds", nodes.ports[1].1));
     assert_eq!(http(nodes.http_port(0), "GET", "/metrics", "").unwrap().status, 401);
     for (token, status) in [("wrong", 401), (token, 200)] {
         let addr = ([127, 0, 0, 1], nodes.http_port(0)).into();
         let bearer = format!("Bearer {token}");
-        assert_eq!(Stream::open(addr, "/metrics", &[("Authorization", &bearer)]).await.status(), status);
+        assert_eq!(
+            Stream::open(addr, "/metrics", &[("Authorization", &bearer)]).await.status(),
+            status
+        );
     }
 }
 
@@ -88,7 +106,8 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
         register(&nodes, at % 3, &format!("kept-{at}"));
     }
     let token = |port: u16, name: &str| {
-        let answer = http(port, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).unwrap();
+        let answer =
+            http(port, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).unwrap();
         answer.json()["token"].as_str().unwrap().parse::<u64>().unwrap()
     };
     let last = token(nodes.http_port(0), "last");
@@ -98,7 +117,15 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     let from = nodes.data(1);
     let data = revived.data(0);
     let peer = format!("127.0.0.1:{}", revived.ports[0].1);
-    let args = ["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--peer", &peer];
+    let args = [
+        "restore",
+        "--from",
+        from.to_str().unwrap(),
+        "--data",
+        data.to_str().unwrap(),
+        "--peer",
+        &peer,
+    ];
     let args = [&args[..], &["--name", "node-1"]].concat();
     let contents = || {
         let read = |(file, _): (PathBuf, u64)| {
@@ -110,7 +137,11 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     let done = quorate(&args);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     assert!(contents() == before, "the survivor's directory has changed");
-    assert!(stderr(&done).contains("writes that this survivor had not received are lost"), "{}", stderr(&done));
+    assert!(
+        stderr(&done).contains("writes that this survivor had not received are lost"),
+        "{}",
+        stderr(&done)
+    );
     revived.restart(0);
     revived.wait_ready(0);
     for at in 0..20 {
@@ -119,8 +150,16 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     assert!(token(revived.http_port(0), "next") >= last + (1 << 40));
     // The survivor's own directory still works, and the directory of a running node is not read.
     nodes.restart(1);
-    until("it lives", || http(nodes.http_port(1), "GET", "/v1/cluster", "").is_ok_and(|answer| answer.status == 200));
-    let done = quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &format!("{}-2", data.display())]);
+    until("it lives", || {
+        http(nodes.http_port(1), "GET", "/v1/cluster", "").is_ok_and(|answer| answer.status == 200)
+    });
+    let done = quorate(&[
+        "restore",
+        "--from",
+        from.to_str().unwrap(),
+        "--data",
+        &format!("{}-2", data.display()),
+    ]);
     assert_eq!(done.status.code(), Some(3));
     assert!(stderr(&done).contains("is in use: stop its node first"), "{}", stderr(&done));
 
@@ -129,7 +168,8 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
         fs::write(nodes.data(at).join(file), "damaged").unwrap();
         let from = nodes.data(at);
         let data = format!("{}-{file}", data.display());
-        let error = stderr(&quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &data]));
+        let error =
+            stderr(&quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &data]));
         assert!(error.contains("or restore a backup") && !error.contains("--replace"), "{error}");
     }
 }
@@ -138,7 +178,9 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
 fn can_stop_says_no_as_soon_as_a_voter_has_died_and_until_it_is_replaced() {
     let mut nodes = Nodes::start(3, &[]);
     let endpoint = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(0));
-    let can_stop = |node: &[&str]| quorate(&[&["cluster", "can-stop", &endpoint], node].concat()).status.code();
+    let can_stop = |node: &[&str]| {
+        quorate(&[&["cluster", "can-stop", &endpoint], node].concat()).status.code()
+    };
     until("any server may stop", || can_stop(&[]) == Some(0));
     assert_eq!(can_stop(&["node-9"]), Some(1));
 

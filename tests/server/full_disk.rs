@@ -13,7 +13,8 @@ use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
 use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::Feed;
 use quorate_server::internals::raft::{
-    CloseSignal, Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal, SnapshotStore, StateMachine,
+    CloseSignal, Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal, SnapshotStore,
+    StateMachine,
 };
 use test_support::own_process::in_process;
 use test_support::temporary;
@@ -32,7 +33,8 @@ fn in_own_mounts(test: &str) -> bool {
 }
 
 fn open_log(path: &Path, required: bool) -> (LogStore, CloseSignal) {
-    LogStore::open(&test_world(), path, required, Box::new(Fdatasync), LogLimits::default()).unwrap()
+    LogStore::open(&test_world(), path, required, Box::new(Fdatasync), LogLimits::default())
+        .unwrap()
 }
 
 fn close<Store>((store, closed): (Store, CloseSignal)) {
@@ -42,7 +44,10 @@ fn close<Store>((store, closed): (Store, CloseSignal)) {
 
 fn entry(index: u64) -> LogEntry {
     let bytes = format!("1 {index} {}", "x".repeat(200)).into_bytes();
-    LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Normal(Proposal::from_bytes(bytes.into())))
+    LogEntry::new(
+        LogId::new_term_index(1, index),
+        EntryPayload::Normal(Proposal::from_bytes(bytes.into())),
+    )
 }
 
 /// The copy would leave no space for the rest of the start, each time again.
@@ -76,8 +81,10 @@ async fn no_snapshot_is_begun_while_the_disk_has_no_room_for_it() {
     let parent = temporary();
     let data = parent.path().join("data");
     let disk = NodeDisk::new(&data).unwrap();
-    let store = SnapshotStore::open(&test_world(), &data.join("snap"), false, Box::new(Fdatasync)).unwrap();
-    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let store =
+        SnapshotStore::open(&test_world(), &data.join("snap"), false, Box::new(Fdatasync)).unwrap();
+    let (mut machine, view) =
+        StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     for (is_full, begun) in [(false, true), (true, false), (false, true)] {
         if is_full {
             disk.fill().unwrap()
@@ -85,7 +92,11 @@ async fn no_snapshot_is_begun_while_the_disk_has_no_room_for_it() {
             disk.empty().unwrap()
         }
         view.want_snapshot(true);
-        assert_eq!(machine.try_create_snapshot_builder(false).await.is_some(), begun, "full: {is_full}");
+        assert_eq!(
+            machine.try_create_snapshot_builder(false).await.is_some(),
+            begun,
+            "full: {is_full}"
+        );
     }
     drop(machine);
     let closed = store.when_closed().unwrap();

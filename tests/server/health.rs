@@ -22,7 +22,8 @@ fn health(args: &[&str], configuration: &[(&str, &str)]) -> (i32, String) {
     let mut command = Command::new(QUORATE);
     command.arg("health").args(args).envs(configuration.iter().copied()).stdin(Stdio::null());
     let output = command.output().unwrap();
-    let printed = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
+    let printed =
+        String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
     assert_eq!(printed.lines().count(), 1, "{printed}");
     (output.status.code().unwrap(), printed)
 }
@@ -52,19 +53,30 @@ fn a_node_with_tls_and_credentials_can_be_asked() {
     let own_ca = authority.file(dir.path(), "ca").display().to_string();
     let credentials = dir.path().join("credentials");
     std::fs::write(&credentials, new_credential(&["boss", "--admin"]).1).unwrap();
-    let locks = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--credentials", credentials.to_str().unwrap()];
+    let locks = [
+        "--tls-cert",
+        &files.cert,
+        "--tls-key",
+        &files.key,
+        "--credentials",
+        credentials.to_str().unwrap(),
+    ];
     for (ca, ready) in [(None, 0), (Some(&own_ca), 0), (Some(&client_ca), 1)] {
         let ca_flag = ca.map(|ca| ["--tls-client-ca", ca]);
         let flags = [&locks[..], ca_flag.as_ref().map_or(&[], |flag| &flag[..])].concat();
         let node = SingleNode::start(temporary(), &flags);
         let http = format!("0.0.0.0:{}", node.port);
-        let mut configuration =
-            vec![("QUORATE_HTTP", http.as_str()), ("QUORATE_TLS_CERT", &files.cert), ("QUORATE_TLS_KEY", &files.key)];
+        let mut configuration = vec![
+            ("QUORATE_HTTP", http.as_str()),
+            ("QUORATE_TLS_CERT", &files.cert),
+            ("QUORATE_TLS_KEY", &files.key),
+        ];
         configuration.extend(ca.map(|ca| ("QUORATE_TLS_CLIENT_CA", ca.as_str())));
         let (code, printed) = health(&["--wait", "20"], &configuration);
         assert!(code == 0 && printed.contains("lives"), "{printed}");
         // Only clients with a certificate of their authority learn whether the node serves.
-        let (code, printed) = health(&["--ready", "--wait", if ready == 0 { "20" } else { "0" }], &configuration);
+        let (code, printed) =
+            health(&["--ready", "--wait", if ready == 0 { "20" } else { "0" }], &configuration);
         assert_eq!(code, ready, "{printed}");
     }
 }
@@ -110,7 +122,12 @@ fn a_stopping_node_says_so_while_it_still_serves() {
             assert!(begun.elapsed() < Duration::from_secs(1));
         }
         for mode in ["cp", "ap"] {
-            assert_eq!(http(port, "PUT", &format!("/v1/{mode}/names/a"), r#"{"owner":"o"}"#).unwrap().status, 201);
+            assert_eq!(
+                http(port, "PUT", &format!("/v1/{mode}/names/a"), r#"{"owner":"o"}"#)
+                    .unwrap()
+                    .status,
+                201
+            );
         }
         ended.join().unwrap()
     });
@@ -121,7 +138,8 @@ fn a_stopping_node_says_so_while_it_still_serves() {
 #[tokio::main(flavor = "current_thread")]
 async fn append_unreadable(log: &Path) {
     let (mut log, closed) =
-        LogStore::open(&test_world(), log, true, Box::new(Fdatasync), LogLimits::default()).unwrap();
+        LogStore::open(&test_world(), log, true, Box::new(Fdatasync), LogLimits::default())
+            .unwrap();
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     let next = LogId::new_term_index(last.committed_leader_id().term, last.index() + 1);
     let unreadable = Proposal::from_bytes(vec![9].into());
@@ -152,11 +170,20 @@ fn t6_a_log_entry_that_cannot_be_applied_stops_only_cp_also_after_a_restart() {
             assert!(begun.elapsed() < Duration::from_secs(20), "{}\n{}", ready.body, nodes.log(0));
         };
         assert_eq!(ready.status, 500);
-        let lines = nodes.log(0).lines().filter(|line| line.contains("cp has stopped on this node")).count();
+        let lines = nodes
+            .log(0)
+            .lines()
+            .filter(|line| line.contains("cp has stopped on this node"))
+            .count();
         assert_eq!(lines, start, "{}", nodes.log(0));
-        for (method, path) in [("PUT", "/v1/cp/names/after"), ("GET", "/v1/cp/names/before?consistency=stale")] {
+        for (method, path) in
+            [("PUT", "/v1/cp/names/after"), ("GET", "/v1/cp/names/before?consistency=stale")]
+        {
             let answer = ask(method, path);
-            assert!(answer.status == 500 && answer.body.contains("cannot be applied"), "{path}: {answer:?}");
+            assert!(
+                answer.status == 500 && answer.body.contains("cannot be applied"),
+                "{path}: {answer:?}"
+            );
         }
         let status = ask("GET", "/v1/cluster").json();
         assert!(status["leader"].is_null() && status["quorum"] == false, "{status}");

@@ -25,10 +25,14 @@ impl HealthEndpoint {
                 let mut bytes = [0; 1_024];
                 let len = stream.read(&mut bytes).unwrap_or(0);
                 let request = String::from_utf8_lossy(&bytes[..len]).into_owned();
-                let status = if request.contains(" /moved ") { 302 } else { statuses.lock().unwrap()[0] };
+                let status =
+                    if request.contains(" /moved ") { 302 } else { statuses.lock().unwrap()[0] };
                 statuses.lock().unwrap().rotate_left(1);
                 requests.lock().unwrap().push(request);
-                let _ = write!(stream, "HTTP/1.1 {status} So\r\nLocation: /\r\nConnection: close\r\n\r\nsecret");
+                let _ = write!(
+                    stream,
+                    "HTTP/1.1 {status} So\r\nLocation: /\r\nConnection: close\r\n\r\nsecret"
+                );
                 let _ = stream.read_to_end(&mut Vec::new());
             }
         });

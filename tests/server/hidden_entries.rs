@@ -23,7 +23,9 @@ fn with_hidden_name() -> Nodes {
     until("the name has arrived", || shown().status == 200);
     assert!(shown().json().get("hidden").is_none(), "what is shown is not hidden");
     nodes.cut_off(0);
-    until("the name is hidden", || http(second, "GET", "/v1/ap/names/x", "").unwrap().status == 404);
+    until("the name is hidden", || {
+        http(second, "GET", "/v1/ap/names/x", "").unwrap().status == 404
+    });
     nodes
 }
 
@@ -32,10 +34,20 @@ fn only_entries_with_a_lease_are_hidden_and_they_are_returned_on_request() {
     let nodes = with_hidden_name();
     let second = nodes.http_port(1);
     let found = http(second, "GET", "/v1/ap/names/x?include=hidden", "").unwrap();
-    assert_eq!((found.status, found.json()["owner"].as_str(), &found.json()["hidden"]), (200, Some("o"), &true.into()));
+    assert_eq!(
+        (found.status, found.json()["owner"].as_str(), &found.json()["hidden"]),
+        (200, Some("o"), &true.into())
+    );
     let listed = |path| {
         let page = http(second, "GET", path, "").unwrap().json();
-        json!(page["names"].as_array().unwrap().iter().map(|e| [&e["name"], &e["hidden"]]).collect::<Vec<_>>())
+        json!(
+            page["names"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|e| [&e["name"], &e["hidden"]])
+                .collect::<Vec<_>>()
+        )
     };
     assert_eq!(listed("/v1/ap/names?include=hidden"), json!([["fixed", null], ["x", true]]));
     assert_eq!(listed("/v1/ap/names"), json!([["fixed", null]]));
@@ -54,9 +66,15 @@ fn a_revision_that_ap_cannot_have_issued_is_malformed_and_not_waited_for() {
     let revision = registered.json()["revision"].as_str().unwrap().to_owned();
     // The last one belongs to the other mode.
     for never in ["abc", "1109"] {
-        for path in [format!("/v1/ap/names/x?min_revision={never}"), format!("/v1/ap/watch?after={never}")] {
+        for path in
+            [format!("/v1/ap/names/x?min_revision={never}"), format!("/v1/ap/watch?after={never}")]
+        {
             let refused = http(port, "GET", &path, "").unwrap();
-            assert_eq!((refused.status, refused.json()["code"].as_str()), (400, Some("malformed")), "{path}");
+            assert_eq!(
+                (refused.status, refused.json()["code"].as_str()),
+                (400, Some("malformed")),
+                "{path}"
+            );
         }
     }
     let read = http(port, "GET", &format!("/v1/ap/names/x?min_revision={revision}"), "").unwrap();

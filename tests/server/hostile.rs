@@ -28,7 +28,8 @@ use quorate_server::internals::net::{
     FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
 use quorate_server::internals::raft::{
-    ForwardRequest, LogId, Proposal, RaftRequest, RaftResponse, SmallRequest, Step, Vote, forward, rpc,
+    ForwardRequest, LogId, Proposal, RaftRequest, RaftResponse, SmallRequest, Step, Vote, forward,
+    rpc,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -81,8 +82,8 @@ fn call(port: u16, token: &str, method: &str, path: &str, body: &str) -> Option<
     let length = body.len();
     write!(
         stream,
-        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n\
-         Content-Length: {length}\r\n\r\n{body}"
+        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
+         Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     )
     .ok()?;
     // A watch does not end by itself.
@@ -105,10 +106,15 @@ struct Caller {
 impl Caller {
     /// Returns a token or id in the servers' format, perhaps with one character changed.
     fn token(&mut self) -> String {
-        let mut token = self.seen.choose(&mut self.rng).cloned().unwrap_or_else(|| "1".to_owned()).into_bytes();
+        let mut token =
+            self.seen.choose(&mut self.rng).cloned().unwrap_or_else(|| "1".to_owned()).into_bytes();
         if self.rng.random_bool(0.7) && !token.is_empty() {
             // Most often the last character, which gives the next number to be issued.
-            let at = if self.rng.random_bool(0.5) { token.len() - 1 } else { self.rng.random_range(0..token.len()) };
+            let at = if self.rng.random_bool(0.5) {
+                token.len() - 1
+            } else {
+                self.rng.random_range(0..token.len())
+            };
             token[at] = *b"0123456789abcdefzZ_-.".choose(&mut self.rng).unwrap();
         }
         String::from_utf8(token).unwrap_or_default()
@@ -132,24 +138,57 @@ impl Caller {
             2 => format!("?timeout_ms={n}"),
             _ => String::new(),
         };
-        let lease = if self.rng.random_bool(0.3) { format!(r#","lease":"{token}""#) } else { String::new() };
+        let lease = if self.rng.random_bool(0.3) {
+            format!(r#","lease":"{token}""#)
+        } else {
+            String::new()
+        };
         let (method, path, body) = match self.rng.random_range(0..18) {
-            0..=2 => ("PUT", format!("names/{name}{condition}"), format!(r#"{{"owner":"o{n}"{lease}}}"#)),
+            0..=2 => {
+                ("PUT", format!("names/{name}{condition}"), format!(r#"{{"owner":"o{n}"{lease}}}"#))
+            }
             3 | 4 => ("DELETE", format!("names/{name}?token={token}"), String::new()),
-            5 => ("PUT", format!("groups/{name}/members/m{n}"), format!(r#"{{"meta":{{"n":{n}}}{lease}}}"#)),
-            6 => ("DELETE", format!("groups/{name}/members/m{}?token={token}", n % 9), String::new()),
-            7 => ("POST", "leases".to_owned(), format!(r#"{{"ttl_ms":{}{lease}}}"#, n.clamp(1_000, 86_400_000))),
-            8 => ("POST", format!("leases/{token}/keepalive"), format!(r#"{{"seen":["{other}","{token}"]}}"#)),
-            9 => ("POST", "leases/keepalive".to_owned(), format!(r#"{{"leases":["{token}"],"seen":["{other}"]}}"#)),
+            5 => (
+                "PUT",
+                format!("groups/{name}/members/m{n}"),
+                format!(r#"{{"meta":{{"n":{n}}}{lease}}}"#),
+            ),
+            6 => {
+                ("DELETE", format!("groups/{name}/members/m{}?token={token}", n % 9), String::new())
+            }
+            7 => (
+                "POST",
+                "leases".to_owned(),
+                format!(r#"{{"ttl_ms":{}{lease}}}"#, n.clamp(1_000, 86_400_000)),
+            ),
+            8 => (
+                "POST",
+                format!("leases/{token}/keepalive"),
+                format!(r#"{{"seen":["{other}","{token}"]}}"#),
+            ),
+            9 => (
+                "POST",
+                "leases/keepalive".to_owned(),
+                format!(r#"{{"leases":["{token}"],"seen":["{other}"]}}"#),
+            ),
             10 => ("DELETE", format!("leases/{token}"), String::new()),
             11 => {
-                let register = format!(r#"{{"register":{{"name":"{plain}","owner":"b","token":"{token}"}}}}"#);
-                let leave = format!(r#"{{"leave":{{"group":"{plain}","member":"m1","token":"{other}"}}}}"#);
-                ("POST", "batch".to_owned(), format!(r#"{{"commands":[{register},{leave},{register}]}}"#))
+                let register =
+                    format!(r#"{{"register":{{"name":"{plain}","owner":"b","token":"{token}"}}}}"#);
+                let leave =
+                    format!(r#"{{"leave":{{"group":"{plain}","member":"m1","token":"{other}"}}}}"#);
+                (
+                    "POST",
+                    "batch".to_owned(),
+                    format!(r#"{{"commands":[{register},{leave},{register}]}}"#),
+                )
             }
             12 => (
                 "GET",
-                format!("names?after={token}&limit={}&min_revision={other}&timeout_ms=200", n % 1_000),
+                format!(
+                    "names?after={token}&limit={}&min_revision={other}&timeout_ms=200",
+                    n % 1_000
+                ),
                 String::new(),
             ),
             13 => ("GET", format!("watch?name={plain}&after={token}"), String::new()),
@@ -170,7 +209,8 @@ impl Caller {
                 assert_ne!(status, 500, "{method} {path}: {body}");
                 for field in ["token", "revision", "lease", "id"] {
                     let before = format!("\"{field}\":\"");
-                    let found = body.split(&before).skip(1).filter_map(|rest| rest.split('"').next());
+                    let found =
+                        body.split(&before).skip(1).filter_map(|rest| rest.split('"').next());
                     self.seen.extend(found.filter(|value| value.len() < 200).map(str::to_owned));
                 }
                 let excess = self.seen.len().saturating_sub(500);
@@ -193,9 +233,14 @@ fn stranger(mut rng: StdRng, cluster: &str, ports: &[u16], until: Instant) -> u6
             let _ = stream.set_read_timeout(Some(Duration::from_millis(50)));
             let mut out = BytesMut::new();
             if rng.random_bool(0.8) {
-                let node = if rng.random_bool(0.5) { rng.random_range(1..6) } else { number(&mut rng) };
-                let from =
-                    NodeIdentity { cluster: cluster.to_owned(), node, run: rng.random(), policy: "oldest".into() };
+                let node =
+                    if rng.random_bool(0.5) { rng.random_range(1..6) } else { number(&mut rng) };
+                let from = NodeIdentity {
+                    cluster: cluster.to_owned(),
+                    node,
+                    run: rng.random(),
+                    policy: "oldest".into(),
+                };
                 let about = NodeInfo {
                     disk: number(&mut rng),
                     http: "x".repeat(rng.random_range(0..300)),
@@ -228,7 +273,13 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
 
     let name = "billing/x".parse().unwrap();
     let owner = "liar".parse().unwrap();
-    let register = Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Takeover };
+    let register = Action::Register {
+        name,
+        owner,
+        meta: Meta::empty(),
+        lease: None,
+        condition: Condition::Takeover,
+    };
     let step = Step::Command(Command { action: register, node: LIAR, at: UnixMillis(0) });
     let lease = || "1".parse::<LeaseId>().unwrap();
     let requests = [
@@ -267,12 +318,17 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
         Purpose::Operations | Purpose::Sync => Envelope::decode(payload).is_some(),
         Purpose::Replication | Purpose::Heartbeat | Purpose::Election | Purpose::Snapshot => {
             match rpc::decode_request(Bytes::copy_from_slice(payload)) {
-                Ok(RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _)) => !leads(&append.vote),
-                Ok(RaftRequest::Other(SmallRequest::Snapshot { vote, .. })) => !leads(&vote),
-                Ok(RaftRequest::Other(SmallRequest::Transfer(transfer))) => !leads(transfer.from_leader()),
-                Ok(RaftRequest::Other(SmallRequest::Vote(_) | SmallRequest::PreVote(_)) | RaftRequest::Piece(_)) => {
-                    true
+                Ok(RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _)) => {
+                    !leads(&append.vote)
                 }
+                Ok(RaftRequest::Other(SmallRequest::Snapshot { vote, .. })) => !leads(&vote),
+                Ok(RaftRequest::Other(SmallRequest::Transfer(transfer))) => {
+                    !leads(transfer.from_leader())
+                }
+                Ok(
+                    RaftRequest::Other(SmallRequest::Vote(_) | SmallRequest::PreVote(_))
+                    | RaftRequest::Piece(_),
+                ) => true,
                 Err(_) => false,
             }
         }
@@ -306,7 +362,9 @@ async fn answer(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdR
             Ok(RaftRequest::Other(SmallRequest::Vote(_) | SmallRequest::PreVote(_))) => {
                 RaftResponse::Vote(VoteResponse::new(vote, None, rng.random_bool(0.5)))
             }
-            Ok(RaftRequest::Other(_) | RaftRequest::Piece(_)) => RaftResponse::Refused("no".to_owned()),
+            Ok(RaftRequest::Other(_) | RaftRequest::Piece(_)) => {
+                RaftResponse::Refused("no".to_owned())
+            }
             Err(_) => continue,
         };
         let answer = rpc::encode_response(&response);
@@ -346,7 +404,9 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
         let address = format!("127.0.0.1:{}", ports[to]);
         // Payloads of one purpose are also tried on the connections of another.
         let from = if rng.random_bool(0.9) { purpose } else { *PURPOSES.choose(&mut rng).unwrap() };
-        let Some(payload) = heard.lock().unwrap().get(&from).and_then(|heard| heard.choose(&mut rng).cloned()) else {
+        let Some(payload) =
+            heard.lock().unwrap().get(&from).and_then(|heard| heard.choose(&mut rng).cloned())
+        else {
             continue;
         };
         let payload = mutated(&payload, &mut rng);
@@ -357,7 +417,9 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
             Entry::Occupied(link) => link.into_mut(),
             Entry::Vacant(place) => {
                 let dial = links.dial(to as NodeId + 1, &address, purpose);
-                let Ok(Ok(link)) = timeout(Duration::from_millis(200), dial).await else { continue };
+                let Ok(Ok(link)) = timeout(Duration::from_millis(200), dial).await else {
+                    continue;
+                };
                 place.insert(link)
             }
         };
@@ -375,7 +437,8 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
 #[cfg(target_os = "linux")]
 fn memory(process: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB")).unwrap();
+    let kilobytes =
+        status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB")).unwrap();
     kilobytes.trim().parse::<u64>().unwrap() << 10
 }
 
@@ -385,13 +448,20 @@ fn unfinished_frames_of_outsiders_take_little_memory() {
     const SENT: usize = 16 << 20;
     let nodes = Nodes::start(1, &[]);
     let (_, status) = call(nodes.http_port(0), "", "GET", "/v1/cluster", "").unwrap();
-    let cluster = serde_json::from_str::<serde_json::Value>(&status).unwrap()["cluster"].as_str().unwrap().to_owned();
+    let cluster = serde_json::from_str::<serde_json::Value>(&status).unwrap()["cluster"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let before = memory(nodes.pid(0));
     let open = (10..50).map(|node| {
         let from = NodeIdentity { cluster: cluster.clone(), node, run: 1, policy: "oldest".into() };
         let mut stream = TcpStream::connect(("127.0.0.1", nodes.ports[0].1)).unwrap();
         let mut hello = BytesMut::new();
-        encode_frame(&to_payload(&Hello::new(from, 1, Purpose::Replication, NodeInfo::default())), &mut hello).unwrap();
+        encode_frame(
+            &to_payload(&Hello::new(from, 1, Purpose::Replication, NodeInfo::default())),
+            &mut hello,
+        )
+        .unwrap();
         stream.write_all(&hello).unwrap();
         assert!(stream.read(&mut [0; 256]).unwrap() > 0, "the handshake is answered");
         // The checksum is verified only when the frame is complete.
@@ -413,7 +483,8 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
     println!("seed {seed}, {seconds} s");
     let dir = temporary();
     let mint = |args: &[&str]| {
-        let minted = String::from_utf8(quorate(&[&["credential", "new"], args].concat()).stdout).unwrap();
+        let minted =
+            String::from_utf8(quorate(&[&["credential", "new"], args].concat()).stdout).unwrap();
         let (token, line) = minted.trim().split_once('\n').unwrap();
         (token.to_owned(), line.to_owned())
     };
@@ -426,11 +497,21 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
     let peers = nodes.ports.iter().map(|(_, peer)| *peer).collect::<Vec<_>>();
 
     let (_, status) = call(http[0], &admin, "GET", "/v1/cluster", "").unwrap();
-    let cluster = serde_json::from_str::<serde_json::Value>(&status).unwrap()["cluster"].as_str().unwrap().to_owned();
+    let cluster = serde_json::from_str::<serde_json::Value>(&status).unwrap()["cluster"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let member = runtime.block_on(async {
-        let me = NodeIdentity { cluster: cluster.clone(), node: LIAR, run: seed, policy: "oldest".into() };
-        Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed)).await.unwrap()
+        let me = NodeIdentity {
+            cluster: cluster.clone(),
+            node: LIAR,
+            run: seed,
+            policy: "oldest".into(),
+        };
+        Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed))
+            .await
+            .unwrap()
     });
     let seeds = peers.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>();
     runtime.block_on(crate::clusters::links::join_as_learner(&member, &seeds));
@@ -439,7 +520,12 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
     let rng = |part: u64| StdRng::seed_from_u64(seed * 1_000 + part);
     let (calls, connections, frames) = std::thread::scope(|scope| {
         let callers = (0..2).map(|part| {
-            let caller = Caller { rng: rng(part), token: token.clone(), ports: http.clone(), seen: Vec::new() };
+            let caller = Caller {
+                rng: rng(part),
+                token: token.clone(),
+                ports: http.clone(),
+                seen: Vec::new(),
+            };
             scope.spawn(move || caller.run(until))
         });
         let callers = callers.collect::<Vec<_>>();
@@ -459,14 +545,19 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
     for (at, port) in http.iter().enumerate() {
         let mut open = vec!["cp", "ap"];
         while !open.is_empty() {
-            let ready =
-                call(*port, &admin, "GET", "/readyz?timeout_ms=500", "").is_some_and(|(status, _)| status == 200);
+            let ready = call(*port, &admin, "GET", "/readyz?timeout_ms=500", "")
+                .is_some_and(|(status, _)| status == 200);
             open.retain(|mode| {
                 let path = format!("/v1/{mode}/names/after-{at}?takeover=true&timeout_ms=500");
                 let written = call(*port, &admin, "PUT", &path, r#"{"owner":"o"}"#);
                 !(ready && written.is_some_and(|(status, _)| matches!(status, 200 | 201)))
             });
-            assert!(ended.elapsed() < SOON, "node {} does not serve {open:?}; its log:\n{}", at + 1, nodes.log(at));
+            assert!(
+                ended.elapsed() < SOON,
+                "node {} does not serve {open:?}; its log:\n{}",
+                at + 1,
+                nodes.log(at)
+            );
         }
     }
 }

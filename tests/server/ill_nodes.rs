@@ -46,12 +46,16 @@ fn register(nodes: &Nodes, at: usize, name: &str, timeout_ms: u64) -> Answer {
 
 /// Repeats a registration until it is acknowledged.
 fn write(nodes: &Nodes, at: usize, name: &str) {
-    until("a write is acknowledged", || matches!(register(nodes, at, name, 9_000).status, 200 | 201));
+    until("a write is acknowledged", || {
+        matches!(register(nodes, at, name, 9_000).status, 200 | 201)
+    });
 }
 
 fn create_lease(nodes: &Nodes) {
     let body = r#"{"ttl_ms":60000,"lease":"l"}"#;
-    until("the lease exists", || matches!(call(nodes, 0, "POST", "/v1/cp/leases", body).status, 200 | 201));
+    until("the lease exists", || {
+        matches!(call(nodes, 0, "POST", "/v1/cp/leases", body).status, 200 | 201)
+    });
 }
 
 /// Runs `quorate cluster` at a node, and returns what it printed.
@@ -79,7 +83,9 @@ fn c15_a_leader_whose_disk_hangs_resigns_and_still_forwards_writes_and_keep_aliv
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     assert_ne!(leader(&nodes, ill, Some(ill)), ill);
 
-    until("the disk is reported", || nodes.log(well).contains(&format!("the disk of node {} hangs", ill + 1)));
+    until("the disk is reported", || {
+        nodes.log(well).contains(&format!("the disk of node {} hangs", ill + 1))
+    });
     for at in 0..3 {
         assert!(cluster_command(&nodes, at, &["status"]).contains("disk stalled for"));
     }
@@ -88,13 +94,20 @@ fn c15_a_leader_whose_disk_hangs_resigns_and_still_forwards_writes_and_keep_aliv
         assert!(answer.status == 500 && answer.body.contains("disk hangs"), "{path}: {answer:?}");
     }
     assert_eq!(call(&nodes, ill, "PUT", "/v1/ap/names/x", OWNER).status, 201);
-    let to_ill = nodes.change(well, "POST", "/v1/cluster/transfer-leader", &json!({"to": ill + 1}).to_string());
+    let to_ill = nodes.change(
+        well,
+        "POST",
+        "/v1/cluster/transfer-leader",
+        &json!({"to": ill + 1}).to_string(),
+    );
     assert_eq!(to_ill.unwrap().json()["code"], "cannot_lead");
 
     set_faults(&nodes, ill, json!({}));
     let path = format!("/v1/cp/names/through-{ill}");
     until("the node has caught up", || call(&nodes, ill, "GET", &path, "").status == 200);
-    until("the disk is not reported any more", || !cluster_command(&nodes, well, &["status"]).contains("stalled"));
+    until("the disk is not reported any more", || {
+        !cluster_command(&nodes, well, &["status"]).contains("stalled")
+    });
 }
 
 #[test]
@@ -128,13 +141,16 @@ fn refused_batches_with_long_metas_do_not_make_other_writes_unknown() {
     assert_eq!(call(&nodes, through, "PUT", "/v1/cp/names/t?timeout_ms=9000", &long).status, 201);
     // Many short batches fit into one request to the leader, and few long ones.
     for (batches, len) in [(8, 1_000), (48, 64)] {
-        let batch = json!({"commands": vec![json!({"register": {"name": "t", "owner": "b"}}); len]}).to_string();
+        let batch =
+            json!({"commands": vec![json!({"register": {"name": "t", "owner": "b"}}); len]})
+                .to_string();
         scope(|threads| {
             let nodes = &nodes;
             let batch = &batch;
             for at in 0..batches {
                 threads.spawn(move || {
-                    let answer = call(nodes, through, "POST", "/v1/cp/batch?timeout_ms=9000", batch);
+                    let answer =
+                        call(nodes, through, "POST", "/v1/cp/batch?timeout_ms=9000", batch);
                     assert!(matches!(answer.status, 200 | 429), "{}", answer.body);
                 });
                 if at % 2 == 1 {

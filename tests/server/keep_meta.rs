@@ -19,14 +19,19 @@ fn the_same_owner_or_member_keeps_its_meta_unless_another_is_given() {
         run("lease create --ttl 10m --id shift", 0);
         run(r#"join web a --meta {"n":1}"#, 0);
         let entry = run(r#"register config --owner a --meta {"n":1}"#, 0);
-        let by_token = format!("register config --owner a --token {}", entry["token"].as_str().unwrap());
-        let by_revision = format!("register config --owner a --if-match {}", entry["revision"].as_str().unwrap());
+        let by_token =
+            format!("register config --owner a --token {}", entry["token"].as_str().unwrap());
+        let by_revision =
+            format!("register config --owner a --if-match {}", entry["revision"].as_str().unwrap());
 
         let mut commands = vec!["register config --owner a", "join web a", &by_token, &by_revision];
         if mode == "ap" {
             commands.extend(["register config --owner a --w 2", "join web a --w 2"]);
         }
-        commands.extend(["register config --owner a --if-match *", "register config --owner a --takeover"]);
+        commands.extend([
+            "register config --owner a --if-match *",
+            "register config --owner a --takeover",
+        ]);
         for command in commands {
             assert_eq!(run(command, 0)["meta"], json!({"n": 1}), "{mode}: {command}");
         }
@@ -51,11 +56,16 @@ fn concurrent_updates_of_the_meta_are_not_lost() {
         ("join web a", "/v1/cp/groups/web/members/a", json!({})),
     ] {
         run(port, "cp", command, 0);
-        let commands = std::thread::spawn(move || (0..10).for_each(|_| drop(run(port, "cp", command, 0))));
+        let commands =
+            std::thread::spawn(move || (0..10).for_each(|_| drop(run(port, "cp", command, 0))));
         for count in (0..200).take_while(|_| !commands.is_finished()) {
             body["meta"] = json!({"count": count});
             assert_eq!(http(port, "PUT", path, &body.to_string()).unwrap().status, 200);
-            assert_eq!(http(port, "GET", path, "").unwrap().json()["meta"], body["meta"], "{command}");
+            assert_eq!(
+                http(port, "GET", path, "").unwrap().json()["meta"],
+                body["meta"],
+                "{command}"
+            );
         }
         commands.join().unwrap();
     }

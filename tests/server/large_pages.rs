@@ -16,9 +16,14 @@ fn a_page_ends_after_a_mebibyte_of_metas_and_has_a_cursor() {
     for mode in ["cp", "ap"] {
         call("POST", &format!("/v1/{mode}/leases"), r#"{"lease":"l","ttl_ms":600000}"#);
         for batch in 0..3 {
-            let register = |at| format!("{{\"register\":{{\"name\":\"n{batch}-{at}\",\"owner\":\"o\",{rest}}}}}");
-            let join = |at| format!("{{\"join\":{{\"group\":\"g\",\"member\":\"m{batch}-{at}\",{rest}}}}}");
-            let commands = (0..30).flat_map(|at| [register(at), join(at)]).collect::<Vec<_>>().join(",");
+            let register = |at| {
+                format!("{{\"register\":{{\"name\":\"n{batch}-{at}\",\"owner\":\"o\",{rest}}}}}")
+            };
+            let join = |at| {
+                format!("{{\"join\":{{\"group\":\"g\",\"member\":\"m{batch}-{at}\",{rest}}}}}")
+            };
+            let commands =
+                (0..30).flat_map(|at| [register(at), join(at)]).collect::<Vec<_>>().join(",");
             call("POST", &format!("/v1/{mode}/batch"), &format!("{{\"commands\":[{commands}]}}"));
         }
         for (list, field, expected) in [

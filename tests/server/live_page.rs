@@ -23,7 +23,9 @@ const HOSTILE: &str = "<img src=x onerror=window.ran=1>`${window.ran=2}`";
 async fn open(dev: &Dev) -> Option<Browser> {
     dev.says("Ctrl-C ends the cluster");
     let browser = Browser::visit(&format!("http://127.0.0.1:{}/", dev.port), &[]).await?;
-    browser.wait_until("serverIds().length === 5 && serverIds().every((id) => isUp(servers.get(id)))").await;
+    browser
+        .wait_until("serverIds().length === 5 && serverIds().every((id) => isUp(servers.get(id)))")
+        .await;
     browser.wait_until("leaderId() > 0").await;
     Some(browser)
 }
@@ -39,7 +41,13 @@ async fn text(browser: &Browser, id: &str) -> String {
 
 /// Waits until an element contains this text.
 async fn wait_for_text(browser: &Browser, id: &str, what: &str) {
-    browser.wait_until(&format!("document.getElementById({}).innerText.includes({})", json!(id), json!(what))).await;
+    browser
+        .wait_until(&format!(
+            "document.getElementById({}).innerText.includes({})",
+            json!(id),
+            json!(what)
+        ))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +64,8 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
         browser.click(&format!("[data-link='{link}']")).await;
         browser.wait_until(&format!("isCut({other}, {alone})")).await;
     }
-    wait_for_text(&browser, "status", &format!("Server {alone} can no longer reach the others")).await;
+    wait_for_text(&browser, "status", &format!("Server {alone} can no longer reach the others"))
+        .await;
     browser.click("#register").await;
     wait_for_text(&browser, "status", "In ap, it has two owners: alice and bob").await;
     wait_for_text(&browser, "status", "In cp, scheduler has one owner: bob").await;
@@ -74,7 +83,9 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
 
     // On a phone, the circle, the buttons and the band are on one screen.
     browser.set_viewport(390, 700).await;
-    let band = browser.eval("document.querySelector('.two-owners').getBoundingClientRect().bottom + scrollY").await;
+    let band = browser
+        .eval("document.querySelector('.two-owners').getBoundingClientRect().bottom + scrollY")
+        .await;
     assert!(band.as_f64() < Some(700.0), "{band}");
     browser.click("#heal").await;
     wait_for_text(&browser, "ap-answers", "bob has lost it to alice").await;
@@ -86,16 +97,23 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
         assert_eq!(browser.broken_labels().await, Vec::<String>::new(), "at {width} pixels");
     }
     browser.click("[data-list='conflicts']").await;
-    browser.wait_until("document.querySelector('#entries').innerText.startsWith('scheduler\\tbob\\talice')").await;
+    browser
+        .wait_until(
+            "document.querySelector('#entries').innerText.startsWith('scheduler\\tbob\\talice')",
+        )
+        .await;
     let record = http(dev.port, "GET", "/v1/ap/conflicts", "").unwrap().json();
     assert_eq!(record["conflicts"][0]["loser"]["owner"], "bob");
 
     // The page calls only the nodes and the control port.
-    let own = (dev.port - 1..dev.port + 5).map(|port| format!("http://127.0.0.1:{port}/")).collect::<Vec<_>>();
+    let own = (dev.port - 1..dev.port + 5)
+        .map(|port| format!("http://127.0.0.1:{port}/"))
+        .collect::<Vec<_>>();
     let requests = browser.requests().await;
     assert!(requests.len() > 20, "{requests:?}");
-    let foreign =
-        requests.iter().filter(|url| !url.starts_with("data:") && !own.iter().any(|own| url.starts_with(own)));
+    let foreign = requests
+        .iter()
+        .filter(|url| !url.starts_with("data:") && !own.iter().any(|own| url.starts_with(own)));
     assert_eq!(foreign.collect::<Vec<_>>(), Vec::<&String>::new());
     let console = browser.console().await.join("\n");
     assert!(!console.contains("Security Policy") && !console.contains("Uncaught"), "{console}");
@@ -113,7 +131,8 @@ async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() 
     let Some(browser) = open(&dev).await else { return };
     let point = async |x: f64, y: f64| {
         let script = format!(
-            "(() => {{ const b = byId('circle').getBoundingClientRect(); return [b.x + b.width * {x}, b.y + b.height * {y}]; }})()"
+            "(() => {{ const b = byId('circle').getBoundingClientRect(); return [b.x + b.width * \
+             {x}, b.y + b.height * {y}]; }})()"
         );
         let at = browser.eval(&script).await;
         (at[0].as_f64().unwrap(), at[1].as_f64().unwrap())
@@ -131,12 +150,16 @@ async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() 
     browser.click("[data-id='2']").await;
     browser.click("#kill").await;
     until("server 2 is gone", || !is_up(dev.port + 1));
-    browser.wait_until("document.querySelector('[data-id=\"2\"]').innerText.includes('killed')").await;
+    browser
+        .wait_until("document.querySelector('[data-id=\"2\"]').innerText.includes('killed')")
+        .await;
     browser.click("#restart").await;
     until("server 2 is back", || is_up(dev.port + 1));
     browser.wait_until("isUp(servers.get(2))").await;
     browser.click("#pause").await;
-    browser.wait_until("document.querySelector('[data-id=\"2\"]').innerText.includes('paused')").await;
+    browser
+        .wait_until("document.querySelector('[data-id=\"2\"]').innerText.includes('paused')")
+        .await;
     browser.click("#resume").await;
     browser.wait_until("isUp(servers.get(2))").await;
     browser.close().await;
@@ -148,12 +171,20 @@ async fn the_small_side_is_marked_as_unsure_and_each_side_lists_its_own_members(
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
-    let marked = "[...document.querySelectorAll('.server:has(.unsure:not([hidden]))')].map((e) => e.dataset.id).join()";
+    let marked = "[...document.querySelectorAll('.server:has(.unsure:not([hidden]))')].map((e) => \
+        e.dataset.id).join()";
     browser.eval("cutOff([3, 4]), true").await;
     browser.wait_until(&format!("{marked} === '3,4'")).await;
-    wait_for_text(&browser, "unsure", "Servers 3 and 4 are unsure in ap, with at most half of the servers").await;
+    wait_for_text(
+        &browser,
+        "unsure",
+        "Servers 3 and 4 are unsure in ap, with at most half of the servers",
+    )
+    .await;
     for (server, member) in [(1, "large"), (3, "small")] {
-        let joined = http(dev.port + server - 1, "PUT", &format!("/v1/ap/groups/web/members/{member}"), "").unwrap();
+        let joined =
+            http(dev.port + server - 1, "PUT", &format!("/v1/ap/groups/web/members/{member}"), "")
+                .unwrap();
         assert_eq!(joined.status, 201);
     }
     browser.click("[data-mode='ap']").await;
@@ -162,7 +193,14 @@ async fn the_small_side_is_marked_as_unsure_and_each_side_lists_its_own_members(
     browser.click("#entries button").await;
     let members = "[...byId('entries').rows].map((row) => row.cells[0].innerText).join()";
     browser.wait_until(&format!("{members} === 'large'")).await;
-    browser.client.find(Locator::Css("#list-server")).await.unwrap().select_by_value("4").await.unwrap();
+    browser
+        .client
+        .find(Locator::Css("#list-server"))
+        .await
+        .unwrap()
+        .select_by_value("4")
+        .await
+        .unwrap();
     browser.wait_until(&format!("{members} === 'small'")).await;
     wait_for_text(&browser, "count", "Server 4, which is unsure").await;
     browser.click("#heal").await;
@@ -173,13 +211,18 @@ async fn the_small_side_is_marked_as_unsure_and_each_side_lists_its_own_members(
 
 /// Kills, pauses, resumes or restarts a server, as `quorate kill` does: without the page.
 fn control(dev: &Dev, action: &str, id: u16) {
-    assert_eq!(http(dev.port - 1, "POST", &format!("/nodes/{id}/{action}"), "").unwrap().status, 200);
+    assert_eq!(
+        http(dev.port - 1, "POST", &format!("/nodes/{id}/{action}"), "").unwrap().status,
+        200
+    );
 }
 
 /// Waits until a server's row ends with a bar of this text, in both timelines.
 async fn wait_for_bars(browser: &Browser, id: u16, text: &str) {
-    let rows =
-        format!("[...document.querySelectorAll('.tl-row')].filter((row) => row.innerText.includes('server {id}'))");
+    let rows = format!(
+        "[...document.querySelectorAll('.tl-row')].filter((row) => row.innerText.includes('server \
+         {id}'))"
+    );
     let ends = format!("{rows}.map((row) => row.querySelector('.lasts')?.innerText).join()");
     browser.wait_until(&format!("{ends} === '{text},{text}'")).await;
 }
@@ -191,7 +234,9 @@ async fn a_killed_or_paused_server_shows_no_owner_also_without_a_cut() {
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
     for mode in ["cp", "ap"] {
-        let register = || http(dev.port, "PUT", &format!("/v1/{mode}/names/scheduler"), r#"{"owner":"carol"}"#);
+        let register = || {
+            http(dev.port, "PUT", &format!("/v1/{mode}/names/scheduler"), r#"{"owner":"carol"}"#)
+        };
         until("carol has the name", || register().is_ok_and(|answer| answer.status < 300));
     }
     wait_for_bars(&browser, 2, "carol").await;
@@ -231,7 +276,8 @@ async fn the_page_says_only_what_the_servers_show_when_a_round_goes_another_way(
         browser.wait_until("document.querySelector('.two-owners').clientWidth > 250").await;
         fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
     }
-    let [small, large]: [Vec<u16>; 2] = serde_json::from_value(browser.eval("findSides()").await).unwrap();
+    let [small, large]: [Vec<u16>; 2] =
+        serde_json::from_value(browser.eval("findSides()").await).unwrap();
 
     // The large side has a majority, and the name is free there.
     let token = browser.eval("contenders[1].cp.body.token").await;
@@ -294,8 +340,8 @@ async fn the_demonstration_needs_no_mouse() {
     browser.press(&[Key::Enter]).await;
     browser.wait_until("isCut(2, 4)").await;
     // Every button has a name for screen readers.
-    let nameless =
-        "[...document.querySelectorAll('button')].filter((b) => !(b.ariaLabel || b.innerText.trim())).length";
+    let nameless = "[...document.querySelectorAll('button')].filter((b) => !(b.ariaLabel || \
+        b.innerText.trim())).length";
     assert_eq!(browser.eval(nameless).await, json!(0));
     assert_eq!(
         browser.eval("document.querySelector('[data-link=\"2-4\"]').ariaLabel").await,
@@ -312,11 +358,16 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
     let Some(browser) = open(&dev).await else { return };
     let long = "n".repeat(500);
     for mode in ["cp", "ap"] {
-        let commands = json!({ "commands": [
-            { "register": { "name": HOSTILE, "owner": HOSTILE } }, { "register": { "name": long, "owner": long } },
-            { "join": { "group": HOSTILE, "member": HOSTILE } }, { "register": { "name": "scheduler", "owner": HOSTILE } },
-        ]});
-        let answer = http(dev.port, "POST", &format!("/v1/{mode}/batch"), &commands.to_string()).unwrap();
+        let commands = json!({
+            "commands": [
+                { "register": { "name": HOSTILE, "owner": HOSTILE } },
+                { "register": { "name": long, "owner": long } },
+                { "join": { "group": HOSTILE, "member": HOSTILE } },
+                { "register": { "name": "scheduler", "owner": HOSTILE } },
+            ],
+        });
+        let answer =
+            http(dev.port, "POST", &format!("/v1/{mode}/batch"), &commands.to_string()).unwrap();
         assert_eq!(answer.status, 200, "{answer:?}");
     }
     browser.set_width(360).await;
@@ -326,10 +377,18 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
     wait_for_text(&browser, "entries", HOSTILE).await;
     assert_eq!(browser.eval(fits).await, json!(true));
     browser.click("[data-list='groups']").await;
-    browser.wait_until(&format!("document.querySelector('#entries button')?.innerText === {}", json!(HOSTILE))).await;
+    browser
+        .wait_until(&format!(
+            "document.querySelector('#entries button')?.innerText === {}",
+            json!(HOSTILE)
+        ))
+        .await;
     browser.click("#entries button").await;
     browser
-        .wait_until(&format!("listView.list === 'members' && byId('entries').innerText.includes({})", json!(HOSTILE)))
+        .wait_until(&format!(
+            "listView.list === 'members' && byId('entries').innerText.includes({})",
+            json!(HOSTILE)
+        ))
         .await;
     // The demonstration does not take `scheduler` from another owner.
     browser.click("#register").await;
@@ -365,14 +424,20 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
     wait_for_text(&browser, "consent", &format!("http://127.0.0.1:{}", nodes.http_port(2))).await;
     wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
     let requests = browser.requests().await;
-    assert!(requests.iter().all(|asked| asked.starts_with(&url) || asked.starts_with("data:")), "{requests:?}");
+    assert!(
+        requests.iter().all(|asked| asked.starts_with(&url) || asked.starts_with("data:")),
+        "{requests:?}"
+    );
     browser.click("#send-token").await;
-    browser.wait_until("byId('consent').hidden && serverIds().every((id) => isUp(servers.get(id)))").await;
+    browser
+        .wait_until("byId('consent').hidden && serverIds().every((id) => isUp(servers.get(id)))")
+        .await;
     wait_for_text(&browser, "status", "3 servers, and all of them answer").await;
 
     // Nothing can be cut here, so there is no demonstration. Lists have pages, and can be searched.
     assert_eq!(browser.eval("byId('register').checkVisibility()").await, json!(false));
-    let register = "Promise.all(Array.from({ length: 45 }, (_, n) => call(location.origin, 'PUT', `/v1/cp/names/n${n}`, { owner: 'o' })))";
+    let register = "Promise.all(Array.from({ length: 45 }, (_, n) => call(location.origin, 'PUT', \
+        `/v1/cp/names/n${n}`, { owner: 'o' })))";
     browser.eval(&format!("({register}, true)")).await;
     wait_for_text(&browser, "count", "1 to 20").await;
     browser.click("#next-page").await;
@@ -381,7 +446,10 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
     browser.wait_until("byId('entries').rows.length === 1").await;
 
     // The token is only in memory.
-    assert_eq!(browser.eval("localStorage.length + sessionStorage.length + document.cookie.length").await, json!(0));
+    assert_eq!(
+        browser.eval("localStorage.length + sessionStorage.length + document.cookie.length").await,
+        json!(0)
+    );
     browser.client.refresh().await.unwrap();
     browser.wait_until("!byId('login').hidden && byId('cluster').hidden").await;
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -392,7 +460,11 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
 async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead_ones() {
     let _turn = BROWSERS.read().await;
     let mut nodes = Nodes::start(3, &["--advertise-http", "http://127.0.0.{id}:1"]);
-    let Some(browser) = Browser::visit(&format!("http://127.0.0.1:{}/", nodes.http_port(0)), &[]).await else { return };
+    let Some(browser) =
+        Browser::visit(&format!("http://127.0.0.1:{}/", nodes.http_port(0)), &[]).await
+    else {
+        return;
+    };
     wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
     wait_for_text(&browser, "hint", "Your browser cannot reach servers 2 and 3").await;
     assert!(!text(&browser, "warnings").await.contains("does not answer"));

@@ -17,7 +17,10 @@ pub fn lock(ports: &[u16], args: &[&str], script: &str) -> Command {
     let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
     let mut command = Command::new(QUORATE);
     command.arg("lock").args(args).args(["--", "sh", "-c", script]);
-    command.env_remove("QUORATE_MODE").env("QUORATE_ENDPOINTS", urls.join(",")).stdin(Stdio::null());
+    command
+        .env_remove("QUORATE_MODE")
+        .env("QUORATE_ENDPOINTS", urls.join(","))
+        .stdin(Stdio::null());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
@@ -62,7 +65,10 @@ fn a_command_is_stopped_before_another_one_gets_its_name() {
     let beats = dir.path().join("beats");
     let taken = dir.path().join("taken");
     // This command and its child ignore SIGTERM.
-    let stubborn = format!("trap '' TERM; (while :; do date +%s%N >> {0}; sleep 0.02; done) & wait", beats.display());
+    let stubborn = format!(
+        "trap '' TERM; (while :; do date +%s%N >> {0}; sleep 0.02; done) & wait",
+        beats.display()
+    );
     let first = lock(&[nodes.http_port(0)], &["job", "--ttl", "3s"], &stubborn).spawn().unwrap();
     until("the first has begun", || has(&beats));
     nodes.cut_off(0);
@@ -77,7 +83,11 @@ fn a_command_is_stopped_before_another_one_gets_its_name() {
     let stamp = |text: &str| text.trim().parse::<u128>().unwrap();
     let last = fs::read_to_string(&beats).unwrap().lines().last().map(stamp).unwrap();
     let begun = stamp(&fs::read_to_string(&taken).unwrap());
-    assert!(last < begun, "the first acted {} ms after the second had begun", (last - begun) / 1_000_000);
+    assert!(
+        last < begun,
+        "the first acted {} ms after the second had begun",
+        (last - begun) / 1_000_000
+    );
     let len = fs::metadata(&beats).unwrap().len();
     sleep(Duration::from_millis(100));
     assert_eq!(fs::metadata(&beats).unwrap().len(), len, "something goes on");
@@ -89,7 +99,11 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     let port = nodes.http_port(0);
     let code = |ports: &[u16], args: &[&str], script: &str| {
         let output = lock(ports, args, script).output().unwrap();
-        (output.status.code().unwrap(), stderr(&output), String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        (
+            output.status.code().unwrap(),
+            stderr(&output),
+            String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        )
     };
     assert_eq!(code(&[port], &["x"], "exit 7").0, 7);
     assert_eq!(lock(&[port], &["x"], "kill -9 $$").status().unwrap().signal(), Some(9));
@@ -103,26 +117,43 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     assert_eq!(entry["meta"]["why"], "backup");
     assert!(entry["owner"].as_str().unwrap().contains('/'));
 
-    assert!(code(&[port], &["x", "--mode", "ap"], "exit 0").1.starts_with("warning: in ap two commands"));
+    assert!(
+        code(&[port], &["x", "--mode", "ap"], "exit 0")
+            .1
+            .starts_with("warning: in ap two commands")
+    );
 
     let nowhere = [free_port()];
     let (not_done, why, _) = code(&nowhere, &["x", "--no-wait", "--timeout-ms", "500"], "exit 0");
     assert_eq!((not_done, why.starts_with("quorate: ")), (3, true), "{why}");
     let missing = Command::new(QUORATE)
-        .args(["lock", "x", "--endpoints", &format!("http://127.0.0.1:{port}"), "--", "/no/such/command"])
+        .args([
+            "lock",
+            "x",
+            "--endpoints",
+            &format!("http://127.0.0.1:{port}"),
+            "--",
+            "/no/such/command",
+        ])
         .output()
         .unwrap();
     assert_eq!(missing.status.code(), Some(127), "{}", stderr(&missing));
     assert_eq!(Command::new(QUORATE).args(["lock", "x"]).output().unwrap().status.code(), Some(64));
     assert_eq!(
-        Command::new(QUORATE).args(["lock", "x", "--ttl", "1ms", "--", "true"]).output().unwrap().status.code(),
+        Command::new(QUORATE)
+            .args(["lock", "x", "--ttl", "1ms", "--", "true"])
+            .output()
+            .unwrap()
+            .status
+            .code(),
         Some(64)
     );
 
     // With --no-wait the error names the holder.
     let dir = temporary();
     let begun = dir.path().join("begun");
-    let script = format!("trap 'exit 9' TERM; echo x > {}; while :; do sleep 0.02; done", begun.display());
+    let script =
+        format!("trap 'exit 9' TERM; echo x > {}; while :; do sleep 0.02; done", begun.display());
     let holder = lock(&[port], &["x", "--owner", "me"], &script).spawn().unwrap();
     until("it has begun", || has(&begun));
     let (taken, why, _) = code(&[port], &["x", "--no-wait"], "exit 0");
@@ -158,7 +189,11 @@ fn a_lock_says_once_that_it_reaches_no_server_and_then_who_has_the_name() {
     until("it names the holder", || said().contains("held by me"));
     let said = said();
     let lines = said.lines().collect::<Vec<_>>();
-    assert!(lines[0].contains(&format!("{port}: no connection")) && lines[0].contains("check --endpoints"), "{said}");
+    assert!(
+        lines[0].contains(&format!("{port}: no connection"))
+            && lines[0].contains("check --endpoints"),
+        "{said}"
+    );
     assert_eq!(lines[1], "waiting for x, held by me");
     until("the name is free", || http(port, "DELETE", "/v1/cp/names/x", "").unwrap().status != 503);
     assert_eq!(ended(waiting).status.code(), Some(0));
@@ -168,7 +203,8 @@ fn a_lock_says_once_that_it_reaches_no_server_and_then_who_has_the_name() {
 #[test]
 fn a_command_does_not_outlive_the_program_that_holds_its_name() {
     let nodes = Nodes::start(1, &[]);
-    let mut holder = lock(&[nodes.http_port(0)], &["x"], "echo $$; exec sleep 1000").spawn().unwrap();
+    let mut holder =
+        lock(&[nodes.http_port(0)], &["x"], "echo $$; exec sleep 1000").spawn().unwrap();
     let mut line = String::new();
     BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let command = Pid::from_raw(line.trim().parse().unwrap()).unwrap();
@@ -194,9 +230,14 @@ fn a_limit_admits_so_many_commands_in_order_and_waiters_can_give_up() {
         // The command works until its standard input is closed.
         let script = format!("printf {number} >> {}; cat", order.display());
         jobs.push(
-            lock(&[port], &["jobs", "--limit", "2", "--ttl", "5m"], &script).stdin(Stdio::piped()).spawn().unwrap(),
+            lock(&[port], &["jobs", "--limit", "2", "--ttl", "5m"], &script)
+                .stdin(Stdio::piped())
+                .spawn()
+                .unwrap(),
         );
-        until("the job runs or waits", || queue_len() == number + 1 && started().len() == 2.min(number + 1));
+        until("the job runs or waits", || {
+            queue_len() == number + 1 && started().len() == 2.min(number + 1)
+        });
     }
 
     for (args, code, message) in [
@@ -208,7 +249,10 @@ fn a_limit_admits_so_many_commands_in_order_and_waiters_can_give_up() {
         (&[], 64, "add --limit 2"),
     ] {
         let output = lock(&[port], &[&["jobs"], args].concat(), "exit 99").output().unwrap();
-        assert!(output.status.code() == Some(code) && stderr(&output).contains(message), "{args:?}: {output:?}");
+        assert!(
+            output.status.code() == Some(code) && stderr(&output).contains(message),
+            "{args:?}: {output:?}"
+        );
     }
 
     let mut interrupted = jobs.remove(2);
@@ -225,8 +269,9 @@ fn a_limit_admits_so_many_commands_in_order_and_waiters_can_give_up() {
 fn a_wait_timeout_tells_a_taken_name_from_an_outage() {
     let nodes = Nodes::start(1, &[]);
     http(nodes.http_port(0), "PUT", "/v1/cp/names/job", r#"{"owner":"bob"}"#).unwrap();
-    let waiters = [(nodes.http_port(0), 1), (free_port(), 3)]
-        .map(|(port, code)| (lock(&[port], &["job", "--wait-timeout", "2s"], "exit 99").spawn().unwrap(), code));
+    let waiters = [(nodes.http_port(0), 1), (free_port(), 3)].map(|(port, code)| {
+        (lock(&[port], &["job", "--wait-timeout", "2s"], "exit 99").spawn().unwrap(), code)
+    });
     for (waiter, code) in waiters {
         let output = ended(waiter);
         assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
@@ -243,6 +288,7 @@ fn a_waiter_that_gives_up_during_a_request_leaves_nothing_behind() {
         lock(&[port], &[wait, "--ttl", "5m", "--wait-timeout", wait], "true").output().unwrap();
     }
     http(port, "PUT", "/v1/cp/names/last", r#"{"owner":"o"}"#).unwrap();
-    let names = || http(port, "GET", "/v1/cp/names", "").unwrap().json()["names"].as_array().unwrap().len();
+    let names =
+        || http(port, "GET", "/v1/cp/names", "").unwrap().json()["names"].as_array().unwrap().len();
     until("only the last name is left", || names() == 1);
 }

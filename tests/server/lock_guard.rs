@@ -62,11 +62,20 @@ impl Holder {
 
     /// Lets the next holder work, and continues the first one meanwhile.
     fn assert_nothing_overlaps(&self) {
-        let script = format!("echo next >> beats; kill -CONT -{} $(cat stopped); sleep 0.5", self.job.0.id());
-        let next = lock(&[self.port], &[&self.name], &script).current_dir(&self.dir).output().unwrap();
+        let script = format!(
+            "echo next >> beats; kill -CONT -{} $(cat stopped); sleep 0.5",
+            self.job.0.id()
+        );
+        let next =
+            lock(&[self.port], &[&self.name], &script).current_dir(&self.dir).output().unwrap();
         assert_eq!(next.status.code(), Some(0), "{}", stderr(&next));
         let beats = read(self.dir.path(), "beats");
-        assert_eq!(beats.split_once("next\n").unwrap().1, "", "{}: these worked beside the next holder", self.name);
+        assert_eq!(
+            beats.split_once("next\n").unwrap().1,
+            "",
+            "{}: these worked beside the next holder",
+            self.name
+        );
     }
 }
 
@@ -115,7 +124,8 @@ fn all_descendants_end_in_time_when_lock_is_killed_or_stopped() {
 fn all_descendants_end_in_time_when_lock_is_cut_off_and_cannot_write() {
     let full = LogPipe::stuck();
     let closed = || std::io::pipe().unwrap().1.into();
-    let cases: [(&str, &(dyn Fn() -> Stdio + Sync)); 2] = [("full", &|| full.stdio()), ("closed", &closed)];
+    let cases: [(&str, &(dyn Fn() -> Stdio + Sync)); 2] =
+        [("full", &|| full.stdio()), ("closed", &closed)];
     each(&cases, |port, name, output| {
         let mut holder = Holder::start(port, name, "wait", output);
         holder.network.set_cut(true);
@@ -128,7 +138,8 @@ fn all_descendants_end_in_time_when_lock_is_cut_off_and_cannot_write() {
 fn a_killed_guard_takes_the_command_along_but_not_what_was_started_before_lock() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
-    let bystander = "(until [ -e go ] || [ ! -e here ]; do sleep 0.05; done; echo alive > bystander)";
+    let bystander =
+        "(until [ -e go ] || [ ! -e here ]; do sleep 0.05; done; echo alive > bystander)";
     let script = format!(r#"touch here; {bystander} & exec "$0" lock job -- sh -c "$1""#);
     let killer = "setsid sleep 30 & echo $! > worker; kill -9 $PPID; wait";
     let mut command = Command::new("sh");
@@ -156,7 +167,10 @@ fn a_process_that_changes_its_id_all_the_time_is_killed() {
         return;
     }
     let nodes = Nodes::start(1, &[]);
-    let rest = r#"perl -MPOSIX -e 'while (-e "guard") { open F, ">>beats"; print F "fork\n"; close F; exit if fork; setsid }'; wait"#;
+    let rest = concat!(
+        r#"perl -MPOSIX -e 'while (-e "guard") { open F, ">>beats"; print F "fork\n"; close F; "#,
+        r#"exit if fork; setsid }'; wait"#,
+    );
     let holder = Holder::start(nodes.http_port(0), "job", rest, Stdio::null);
     until("it forks", || read(holder.dir.path(), "beats").matches("fork").count() > 20);
     holder.job.signal(Signal::KILL);
@@ -168,25 +182,39 @@ fn a_descendant_gets_sigterm_and_time_to_end_well() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     let network = Network::to(&[nodes.http_port(0)]);
-    let worker = "trap 'echo clean > ended; exit' TERM; while echo x > begun; do sleep 0.05 & wait; done";
-    let mut command = lock(&network.ports, &["job", "--ttl", "5s"], r#"setsid sh -c "$WORKER"; echo next > line"#);
+    let worker =
+        "trap 'echo clean > ended; exit' TERM; while echo x > begun; do sleep 0.05 & wait; done";
+    let mut command = lock(
+        &network.ports,
+        &["job", "--ttl", "5s"],
+        r#"setsid sh -c "$WORKER"; echo next > line"#,
+    );
     let mut job = Job::start(command.env("WORKER", worker).current_dir(&dir));
     until("it works", || dir.path().join("begun").exists());
     network.set_cut(true);
     assert_eq!(job.ended().code(), Some(2));
-    assert_eq!((read(dir.path(), "ended").as_str(), read(dir.path(), "line").as_str()), ("clean\n", ""));
+    assert_eq!(
+        (read(dir.path(), "ended").as_str(), read(dir.path(), "line").as_str()),
+        ("clean\n", "")
+    );
 }
 
 #[test]
 fn process_1_reaps_orphans_and_gets_signals() {
     let unshare = ["--user", "--map-root-user", "--pid", "--fork", "--kill-child"];
-    if !Command::new("unshare").args(unshare).args(["--mount-proc", "true"]).status().is_ok_and(|it| it.success()) {
+    if !Command::new("unshare")
+        .args(unshare)
+        .args(["--mount-proc", "true"])
+        .status()
+        .is_ok_and(|it| it.success())
+    {
         return test_support::skipped("needs namespaces");
     }
     // An orphan that has ended takes signals until it is reaped.
     let script = "for n in 1 2 3; do (true & echo $! >> orphans); done
         for pid in $(cat orphans); do while kill -0 $pid 2> /dev/null; do sleep 0.02; done; done
-        setsid sh -c 'trap \"echo clean > ended; exit\" TERM; kill -TERM 1; while :; do sleep 0.05 & wait; done'; true";
+        setsid sh -c 'trap \"echo clean > ended; exit\" TERM; kill -TERM 1; while :; do sleep 0.05 \
+            & wait; done'; true";
     let lock = ["lock", "job"].as_slice();
     let run = ["run", "--group", "web", "--member", "a:1", "--drain", "0s"].as_slice();
     // Without a /proc of its own, the ids there are those of the outer namespace.
@@ -195,7 +223,10 @@ fn process_1_reaps_orphans_and_gets_signals() {
         let dir = temporary();
         let mut command = Command::new("unshare");
         command.args(unshare).args([flag, QUORATE]).args(*args).args(["--", "sh", "-c", script]);
-        command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{port}")).current_dir(&dir).stderr(Stdio::null());
+        command
+            .env("QUORATE_ENDPOINTS", format!("127.0.0.1:{port}"))
+            .current_dir(&dir)
+            .stderr(Stdio::null());
         assert_eq!(Job::start(&mut command).ended().code(), Some(128 + 15), "{flag} {args:?}");
         assert_eq!(read(dir.path(), "ended"), "clean\n", "{flag} {args:?}");
     });
@@ -204,12 +235,17 @@ fn process_1_reaps_orphans_and_gets_signals() {
 #[test]
 fn descendants_that_proc_hides_get_sigterm_and_are_killed() {
     let hide = "mount -t proc -o hidepid=2 proc /proc";
-    if !Command::new("unshare").args(["--mount", "sh", "-c", hide]).output().is_ok_and(|it| it.status.success()) {
+    if !Command::new("unshare")
+        .args(["--mount", "sh", "-c", hide])
+        .output()
+        .is_ok_and(|it| it.status.success())
+    {
         return test_support::skipped("needs root and a mount namespace");
     }
     // An unreadable program is not dumpable, so it is hidden like one with a file capability.
     let setup = format!(
-        r#"{hide}; chmod 777 .; install -m 111 /bin/sh hidden; touch quorate; mount --bind "$0" quorate
+        r#"{hide}; chmod 777 .; install -m 111 /bin/sh hidden; touch quorate
+        mount --bind "$0" quorate
         exec setpriv --reuid 65534 --regid 65534 --clear-groups ./quorate lock job -- sh -c "$1""#
     );
     // The subshells use up the process ids that the guard tries after a child has ended.
@@ -227,13 +263,19 @@ fn descendants_that_proc_hides_get_sigterm_and_are_killed() {
     // Another user may be unable to reach the build directory.
     let dir = tempfile::tempdir_in("/tmp").unwrap();
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-ec", &setup, QUORATE, script]).env("WORKER", worker).current_dir(&dir);
+    command
+        .args(["--mount", "sh", "-ec", &setup, QUORATE, script])
+        .env("WORKER", worker)
+        .current_dir(&dir);
     command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));
     let mut job = Job::start(&mut command);
     assert_eq!(job.ended().code(), Some(0), "the workers should have been hidden");
 
     for worker in ["outer", "inner"] {
-        assert!(rustix::process::test_kill_process(pid(dir.path(), worker)).is_err(), "{worker} has survived");
+        assert!(
+            rustix::process::test_kill_process(pid(dir.path(), worker)).is_err(),
+            "{worker} has survived"
+        );
     }
     assert_eq!(read(dir.path(), "terminated").matches("outer").count(), 1);
 }

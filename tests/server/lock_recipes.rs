@@ -59,11 +59,17 @@ fn the_nightly_job_succeeds_once_each_night() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     let script = block("docs/recipes.md", "night=");
-    install(&dir.path().join("backup"), "sleep 0.2; if rm failure; then echo failed; false; else echo ok; fi >> runs");
+    install(
+        &dir.path().join("backup"),
+        "sleep 0.2; if rm failure; then echo failed; false; else echo ok; fi >> runs",
+    );
     let night = |date: &str, machines: usize| {
         install(&dir.path().join("date"), &format!("echo {date}"));
-        let jobs = (0..machines).map(|_| machine(dir.path(), nodes.http_port(0), "any", &script)).collect::<Vec<_>>();
-        let failures = jobs.into_iter().map(|mut job| job.ended()).filter(|status| !status.success()).count();
+        let jobs = (0..machines)
+            .map(|_| machine(dir.path(), nodes.http_port(0), "any", &script))
+            .collect::<Vec<_>>();
+        let failures =
+            jobs.into_iter().map(|mut job| job.ended()).filter(|status| !status.success()).count();
         (failures, fs::read_to_string(dir.path().join("runs")).unwrap())
     };
     assert_eq!(night("2030-01-01", 3), (0, "ok\n".to_owned()));

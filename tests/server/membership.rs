@@ -13,7 +13,8 @@ fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {
     let status = http(nodes.http_port(at), "GET", "/v1/cluster", "").unwrap().json();
     let text = |node: &serde_json::Value, field: &str| node[field].as_str().unwrap().to_owned();
     let all = status["nodes"].as_array().unwrap().iter();
-    all.map(|node| (node["id"].as_u64().unwrap(), text(node, "role"), text(node, "state"))).collect()
+    all.map(|node| (node["id"].as_u64().unwrap(), text(node, "role"), text(node, "state")))
+        .collect()
 }
 
 /// Waits until every one of these nodes sees exactly these as voters, and all of them alive.
@@ -22,7 +23,9 @@ fn agree_on(nodes: &Nodes, at: &[usize], voters: &[u64]) {
         until(&format!("node {} does not see {voters:?}", observer + 1), || {
             let seen = roles(nodes, *observer);
             seen.iter().map(|(id, ..)| *id).eq(voters.iter().copied())
-                && seen.iter().all(|(_, role, state)| role != "learner" && (state == "alive" || state == "me"))
+                && seen.iter().all(|(_, role, state)| {
+                    role != "learner" && (state == "alive" || state == "me")
+                })
         });
     }
 }
@@ -56,7 +59,10 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
             http(nodes.http_port(four), "GET", &path, "").unwrap().status == 200
         });
         let path = format!("/v1/{mode}/names/after");
-        assert_eq!(http(nodes.http_port(four), "PUT", &path, r#"{"owner":"b"}"#).unwrap().status, 201);
+        assert_eq!(
+            http(nodes.http_port(four), "PUT", &path, r#"{"owner":"b"}"#).unwrap().status,
+            201
+        );
         until("the others know what was registered at the newcomer", || {
             http(nodes.http_port(2), "GET", &path, "").unwrap().status == 200
         });
@@ -69,7 +75,11 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
     remove(&nodes, 2, 4);
     let ended = nodes.wait_ended(four);
     assert_eq!(ended.code(), Some(4), "{}", nodes.log(four));
-    assert!(nodes.log(four).contains("node 4 was removed from this cluster, which is final"), "{}", nodes.log(four));
+    assert!(
+        nodes.log(four).contains("node 4 was removed from this cluster, which is final"),
+        "{}",
+        nodes.log(four)
+    );
     assert!(http(nodes.http_port(four), "GET", "/readyz", "").is_err());
     agree_on(&nodes, &[0, 1, 2], &[1, 2, 3]);
     for at in 0..four {
@@ -96,8 +106,18 @@ fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_li
     assert_eq!(nodes.wait_ended(2).code(), Some(4), "{}", nodes.log(2));
     let line = "node 3 was removed from this cluster, which is final";
     assert!(nodes.log(2).contains(line), "{}", nodes.log(2));
-    assert!(nodes.log(0).contains(line) || nodes.log(1).contains(line), "{}{}", nodes.log(0), nodes.log(1));
-    assert_eq!(nodes.log(0).matches("handshake refused").count().max(1), 1, "said once: {}", nodes.log(0));
+    assert!(
+        nodes.log(0).contains(line) || nodes.log(1).contains(line),
+        "{}{}",
+        nodes.log(0),
+        nodes.log(1)
+    );
+    assert_eq!(
+        nodes.log(0).matches("handshake refused").count().max(1),
+        1,
+        "said once: {}",
+        nodes.log(0)
+    );
 }
 
 #[test]
@@ -112,7 +132,10 @@ fn a_learner_is_ready_without_a_vote_and_gets_one_only_from_an_admin() {
     );
     let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(0));
     let promote = |name| quorate(&["cluster", "promote", name, "--endpoints", &endpoint]);
-    assert!(stderr(&promote("nobody")).contains("there is no node nobody; the members are node-1, node-2, node-3"));
+    assert!(
+        stderr(&promote("nobody"))
+            .contains("there is no node nobody; the members are node-1, node-2, node-3")
+    );
     until("it is promoted", || promote("node-2").status.success());
     agree_on(&nodes, &[0], &[1, 2, 3]);
 }
@@ -132,7 +155,9 @@ fn a_removed_node_can_stay_idle_for_a_supervisor_that_would_restart_it() {
     nodes.wait_ready(two);
     remove(&nodes, 0, 2);
     for starts in 1..=2 {
-        until("it says why", || nodes.log(two).matches("quorate: node 2 was removed").count() == starts);
+        until("it says why", || {
+            nodes.log(two).matches("quorate: node 2 was removed").count() == starts
+        });
         sleep(Duration::from_millis(300));
         assert!(!nodes.has_ended(two) && http(nodes.http_port(two), "GET", "/livez", "").is_err());
         nodes.kill(two);
@@ -142,7 +167,8 @@ fn a_removed_node_can_stay_idle_for_a_supervisor_that_would_restart_it() {
 
 #[test]
 fn a_node_that_listens_on_all_addresses_advertises_the_host_that_its_peers_dial() {
-    let mut nodes = Nodes::unstarted("localhost", (0..2).map(|_| (free_port(), free_port())).collect(), &[]);
+    let mut nodes =
+        Nodes::unstarted("localhost", (0..2).map(|_| (free_port(), free_port())).collect(), &[]);
     nodes.http_host = "0.0.0.0";
     (0..2).for_each(|at| nodes.restart(at));
     nodes.wait_ready(0);
@@ -168,8 +194,13 @@ fn a_stopped_or_killed_leader_is_replaced_at_once_and_names_are_resolved_at_each
             nodes.end(leader);
         }
         until("nobody leads", || {
-            let answer =
-                http(nodes.http_port(other), "PUT", "/v1/cp/names/after?timeout_ms=1000", r#"{"owner":"a"}"#).unwrap();
+            let answer = http(
+                nodes.http_port(other),
+                "PUT",
+                "/v1/cp/names/after?timeout_ms=1000",
+                r#"{"owner":"a"}"#,
+            )
+            .unwrap();
             matches!(answer.status, 200 | 201)
         });
         // An election by timeout alone would take five seconds at least.
@@ -186,11 +217,17 @@ fn a_running_node_that_is_removed_passes_on_all_that_it_has_acknowledged() {
     let port = nodes.http_port(2);
     let writer = std::thread::spawn(move || {
         let paths = (0..).map(|number| format!("/v1/ap/names/n{number}"));
-        paths.take_while(|path| http(port, "PUT", path, r#"{"owner":"a"}"#).is_ok_and(|put| put.status == 201)).last()
+        paths
+            .take_while(|path| {
+                http(port, "PUT", path, r#"{"owner":"a"}"#).is_ok_and(|put| put.status == 201)
+            })
+            .last()
     });
     remove(&nodes, 0, 3);
     nodes.wait_ended(2);
     // A node's operations arrive in order.
     let last = writer.join().unwrap().unwrap();
-    until(&format!("{last} is lost"), || http(nodes.http_port(0), "GET", &last, "").unwrap().status == 200);
+    until(&format!("{last} is lost"), || {
+        http(nodes.http_port(0), "GET", &last, "").unwrap().status == 200
+    });
 }

@@ -24,7 +24,10 @@ fn an_idle_node_is_small() {
 fn a_budget_that_is_too_small_or_no_size_is_refused_with_an_example() {
     for size in ["64MiB", "512", "much"] {
         let said = stderr(&quorate(&["serve", "--memory", size]));
-        assert!(said.contains("expected a size from 192MiB (202MB) up, such as 512MiB"), "{size}: {said}");
+        assert!(
+            said.contains("expected a size from 192MiB (202MB) up, such as 512MiB"),
+            "{size}: {said}"
+        );
     }
 }
 

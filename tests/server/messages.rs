@@ -31,7 +31,9 @@ impl Reader {
             .unwrap();
         let (sender, lines) = channel();
         let printed = BufReader::new(child.stdout.take().unwrap()).lines();
-        std::thread::spawn(move || printed.map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        std::thread::spawn(move || {
+            printed.map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
         Self { child, lines }
     }
 
@@ -85,19 +87,29 @@ fn a_message_is_sent_by_one_process_and_read_by_another() {
         let at = |args: &[&'static str]| [args, &["--mode", mode]].concat();
         expect(one, &at(&["send", "billing", "1"]), 1, "not found: billing");
         let problem = expect(one, &at(&["send", "billing", "1", "--json"]), 1, "");
-        assert_eq!(serde_json::from_str::<serde_json::Value>(&problem).unwrap()["code"], "not_found");
+        assert_eq!(
+            serde_json::from_str::<serde_json::Value>(&problem).unwrap()["code"],
+            "not_found"
+        );
         expect(one, &at(&["publish", "cameras", "1"]), 0, "sent, but nobody is reading");
         expect(one, &at(&["register", "billing", "--owner", "worker 1"]), 0, "");
         expect(one, &at(&["join", "cameras", "worker 1"]), 0, "");
         expect(one, &at(&["send", "billing", "1"]), 0, "sent, but nobody is reading");
 
-        let mut reader = Reader::start(&format!("http://127.0.0.1:{two}"), &at(&["worker 1", "--count", "3"]));
+        let mut reader =
+            Reader::start(&format!("http://127.0.0.1:{two}"), &at(&["worker 1", "--count", "3"]));
         until_read(one, &at(&["send", "billing", "{\"do\": \"it\"}"]));
         let line = reader.next();
-        assert!(line.starts_with("name  billing  token ") && line.ends_with("  {\"do\":\"it\"}"), "{line}");
+        assert!(
+            line.starts_with("name  billing  token ") && line.ends_with("  {\"do\":\"it\"}"),
+            "{line}"
+        );
         until_read(one, &at(&["publish", "cameras", "look \"left\"", "--text"]));
         let line = reader.next();
-        assert!(line.starts_with("group  cameras  token ") && line.ends_with(r#"  "look \"left\"""#), "{line}");
+        assert!(
+            line.starts_with("group  cameras  token ") && line.ends_with(r#"  "look \"left\"""#),
+            "{line}"
+        );
         let sent = expect(one, &at(&["send", "billing", "null", "--json"]), 0, "");
         assert_eq!(sent, "{\"receivers\":1}\n");
         assert!(reader.next().ends_with("  null"));
@@ -108,7 +120,10 @@ fn a_message_is_sent_by_one_process_and_read_by_another() {
 #[test]
 fn quorate_inbox_continues_at_another_node_after_a_gap() {
     let mut nodes = Nodes::start(3, &[]);
-    let urls = (0..3).map(|at| format!("http://127.0.0.1:{}", nodes.http_port(at))).collect::<Vec<_>>().join(",");
+    let urls = (0..3)
+        .map(|at| format!("http://127.0.0.1:{}", nodes.http_port(at)))
+        .collect::<Vec<_>>()
+        .join(",");
     let two = nodes.http_port(1);
     expect(two, &["register", "n", "--owner", "a"], 0, "");
     let mut reader = Reader::start(&urls, &["a", "--json"]);
@@ -153,7 +168,9 @@ fn roles(port: u16) -> Vec<(u64, String)> {
     let status = expect(port, &["cluster", "--json"], 0, "");
     let status = serde_json::from_str::<serde_json::Value>(&status).unwrap();
     let nodes = status["nodes"].as_array().unwrap().iter();
-    nodes.map(|node| (node["id"].as_u64().unwrap(), node["role"].as_str().unwrap().to_owned())).collect()
+    nodes
+        .map(|node| (node["id"].as_u64().unwrap(), node["role"].as_str().unwrap().to_owned()))
+        .collect()
 }
 
 fn until_roles(port: u16, wanted: &[(u64, &str)]) {
@@ -166,7 +183,8 @@ fn until_roles(port: u16, wanted: &[(u64, &str)]) {
 fn members_are_removed_through_any_server_whether_or_not_the_client_reaches_the_leader() {
     for extra in [&[][..], &["--advertise-http", "http://127.0.0.1:1"]] {
         let nodes = Nodes::start(3, extra);
-        let leader = roles(nodes.http_port(0)).iter().position(|(_, role)| role == "leader").unwrap();
+        let leader =
+            roles(nodes.http_port(0)).iter().position(|(_, role)| role == "leader").unwrap();
         let asked = (leader + 1) % 3;
         let removed = ((leader + 2) % 3 + 1).to_string();
         let remove = ["cluster", "remove", &removed, "--timeout-ms", "20000"];
@@ -190,7 +208,11 @@ fn the_cluster_is_changed_from_the_command_line() {
 
     let problem = expect(port, &change(&["promote", "node-2", "--json"]), 1, "");
     let problem = serde_json::from_str::<serde_json::Value>(&problem).unwrap();
-    assert_eq!((&problem["code"], &problem["outcome"]), (&"node_unknown".into(), &"not_applied".into()), "{problem}");
+    assert_eq!(
+        (&problem["code"], &problem["outcome"]),
+        (&"node_unknown".into(), &"not_applied".into()),
+        "{problem}"
+    );
     let two = nodes.join(0, &["--learner"]);
     until_roles(port, &[(1, "leader"), (2, "learner")]);
     // The server refuses until the learner has caught up.

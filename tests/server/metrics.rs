@@ -48,7 +48,12 @@ fn until(nodes: &Nodes, at: usize, name: &str, labels: &[&str], wanted: impl Fn(
         if wanted(metrics.sum(name, labels)) {
             return;
         }
-        assert!(begun.elapsed() < SOON, "{name} {labels:?} stays as it is:\n{}\n{}", metrics.0, nodes.log(at));
+        assert!(
+            begun.elapsed() < SOON,
+            "{name} {labels:?} stays as it is:\n{}\n{}",
+            metrics.0,
+            nodes.log(at)
+        );
         sleep(Duration::from_millis(100));
     }
 }
@@ -80,7 +85,12 @@ fn leader(nodes: &Nodes, asked: usize) -> usize {
 fn promtool(args: &[&str], input: &str) -> bool {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
     let mut command = Command::new("promtool");
-    command.args(args).current_dir(deploy).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(args)
+        .current_dir(deploy)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let Ok(mut child) = command.spawn() else {
         skipped("promtool is not installed (apt-get install prometheus)");
         return false;
@@ -97,19 +107,27 @@ fn each_event_changes_its_metric() {
     let mut nodes = Nodes::start(3, &["--enable-faults", "--max-streams", "2"]);
     let port = |at: usize| nodes.http_port(at);
     let put = |at: usize, path: &str, body: &str| http(port(at), "PUT", path, body).unwrap().status;
-    let post = |at: usize, path: &str, body: &str| http(port(at), "POST", path, body).unwrap().status;
+    let post =
+        |at: usize, path: &str, body: &str| http(port(at), "POST", path, body).unwrap().status;
 
     assert_eq!(put(0, "/v1/cp/names/a%22%7D", r#"{"owner":"o"}"#), 201);
     assert_eq!(put(0, "/v1/cp/names/a%22%7D", r#"{"owner":"p"}"#), 409);
     assert_eq!(put(0, "/v1/cp/groups/g/members/m", "{}"), 201);
-    let taken = ["route=\"/v1/cp/names/{name}\"", "method=\"PUT\"", "status=\"409\"", "code=\"name_taken\""];
+    let taken = [
+        "route=\"/v1/cp/names/{name}\"",
+        "method=\"PUT\"",
+        "status=\"409\"",
+        "code=\"name_taken\"",
+    ];
     until(&nodes, 0, "quorate_http_requests_total", &taken, |count| count == 1.0);
     until(&nodes, 1, "quorate_names", &["mode=\"cp\""], |names| names == 1.0);
     until(&nodes, 1, "quorate_members", &["mode=\"cp\""], |members| members == 1.0);
     let metrics = Metrics::of(&nodes, 0);
     assert!(metrics.sum("quorate_command_duration_seconds_count", &["mode=\"cp\""]) >= 3.0);
     assert!(metrics.sum("quorate_cp_log_sync_duration_seconds_count", &[]) >= 3.0);
-    assert!(metrics.sum("quorate_disk_size_bytes", &[]) > metrics.sum("quorate_disk_free_bytes", &[]));
+    assert!(
+        metrics.sum("quorate_disk_size_bytes", &[]) > metrics.sum("quorate_disk_free_bytes", &[])
+    );
 
     // Each kind of stream has its own count, and both share a limit.
     let streams = ["/v1/cp/watch", "/v1/cp/inbox/o"].map(|path| open(port(0), path));
@@ -117,7 +135,9 @@ fn each_event_changes_its_metric() {
         until(&nodes, 0, "quorate_http_streams", &[kind], |open| open == 1.0);
     }
     assert_eq!(http(port(0), "GET", "/v1/cp/watch", "").unwrap().status, 429);
-    until(&nodes, 0, "quorate_http_requests_total", &["code=\"overloaded\""], |refused| refused == 1.0);
+    until(&nodes, 0, "quorate_http_requests_total", &["code=\"overloaded\""], |refused| {
+        refused == 1.0
+    });
     drop(streams);
 
     assert_eq!(post(0, "/v1/cp/leases", r#"{"ttl_ms":1000,"lease":"l"}"#), 201);
@@ -136,7 +156,9 @@ fn each_event_changes_its_metric() {
     let before = Metrics::of(&nodes, 0).sum("quorate_cp_leader_changes_total", &[]);
     let next = (old + 1) % 3;
     let to_next = format!(r#"{{"to":{}}}"#, next + 1);
-    test_support::until("the lead is not handed over", || post(0, "/v1/cluster/transfer-leader", &to_next) == 200);
+    test_support::until("the lead is not handed over", || {
+        post(0, "/v1/cluster/transfer-leader", &to_next) == 200
+    });
     until(&nodes, 0, "quorate_cp_leader_changes_total", &[], |count| count > before);
     until(&nodes, next, "quorate_cp_is_leader", &[], |leads| leads == 1.0);
 
@@ -148,7 +170,9 @@ fn each_event_changes_its_metric() {
     assert_eq!(put(1, "/v1/ap/names/x", r#"{"owner":"right"}"#), 201);
     assert_eq!([0, 2].map(|at| put(at, "/v1/faults", r#"{"peers":{}}"#)), [200, 200]);
     until(&nodes, 0, "quorate_ap_conflicts", &[], |records| records == 1.0);
-    until(&nodes, 0, "quorate_peer_state", &["peer=\"2\"", "state=\"alive\""], |alive| alive == 1.0);
+    until(&nodes, 0, "quorate_peer_state", &["peer=\"2\"", "state=\"alive\""], |alive| {
+        alive == 1.0
+    });
 
     nodes.kill(1);
     nodes.kill(2);
@@ -173,13 +197,17 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let own = words.filter(|word| word.starts_with("quorate_") || word.starts_with("process_"));
         let own = own.map(str::to_owned).collect::<BTreeSet<_>>();
-        let unknown = own.iter().filter(|name| !known.contains(name.as_str()) && !of_histogram(name));
+        let unknown =
+            own.iter().filter(|name| !known.contains(name.as_str()) && !of_histogram(name));
         assert_eq!(unknown.collect::<Vec<_>>(), Vec::<&String>::new(), "{file}");
         assert!(own.len() > 10, "{file}: {own:?}");
         used.extend(own);
     }
     assert!(used.len() > 30, "{used:?}");
-    serde_json::from_str::<serde_json::Value>(&fs::read_to_string(deploy.join("grafana.json")).unwrap()).unwrap();
+    serde_json::from_str::<serde_json::Value>(
+        &fs::read_to_string(deploy.join("grafana.json")).unwrap(),
+    )
+    .unwrap();
     if promtool(&["check", "metrics"], &metrics.0) {
         promtool(&["check", "rules", "alerts.yaml"], "");
         promtool(&["test", "rules", "alerts.test.yaml"], "");
@@ -206,7 +234,11 @@ fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
     let source = tools.path().join("slow.c");
     let library = tools.path().join("slow.so");
     fs::write(&source, SLOW_DISK).unwrap();
-    let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
+    let compiled = Command::new("cc")
+        .args(["-shared", "-fPIC", "-o"])
+        .args([&library, &source])
+        .arg("-ldl")
+        .status();
     if !cfg!(target_os = "linux") || !compiled.is_ok_and(|status| status.success()) {
         return skipped("needs Linux and a C compiler");
     }
@@ -225,9 +257,18 @@ fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
     let mut written = 0;
     let cause = "the disk of";
     while !nodes.log(leader).contains(cause) {
-        assert!(begun.elapsed() < SOON, "the log does not say why writes are slow:\n{}", nodes.log(leader));
+        assert!(
+            begun.elapsed() < SOON,
+            "the log does not say why writes are slow:\n{}",
+            nodes.log(leader)
+        );
         // A slow call does not count as a failed one.
-        let _ = http(nodes.http_port(leader), "PUT", &format!("/v1/cp/names/n{written}"), r#"{"owner":"o"}"#);
+        let _ = http(
+            nodes.http_port(leader),
+            "PUT",
+            &format!("/v1/cp/names/n{written}"),
+            r#"{"owner":"o"}"#,
+        );
         written += 1;
     }
     println!("found in the log after {written} writes and {:?}", begun.elapsed());
@@ -243,7 +284,13 @@ fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
         let all = |metrics: &Metrics| metrics.sum(&format!("{name}_count"), &[]);
         let fast = |metrics: &Metrics| metrics.sum(&format!("{name}_bucket"), &["le=\"0.25\""]);
         let share = (fast(&now) - fast(before)) / (all(&now) - all(before));
-        assert_eq!(share < 0.5, at == leader, "node {}: {share} of its log writes were fast\n{}", at + 1, now.0);
+        assert_eq!(
+            share < 0.5,
+            at == leader,
+            "node {}: {share} of its log writes were fast\n{}",
+            at + 1,
+            now.0
+        );
     }
     let status = http(nodes.http_port(leader), "GET", "/v1/cluster", "").unwrap().json();
     assert!(status["disk"]["sync_ms"].as_f64().unwrap() >= 300.0, "{status}");
@@ -254,8 +301,10 @@ fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
     let mut nodes = Nodes::start(3, &["--log-format", "json"]);
     let lines = |nodes: &Nodes| {
         let log = nodes.log(0);
-        let parse =
-            |line: &str| serde_json::from_str::<serde_json::Value>(line).unwrap_or_else(|e| panic!("{e}: {line}"));
+        let parse = |line: &str| {
+            serde_json::from_str::<serde_json::Value>(line)
+                .unwrap_or_else(|e| panic!("{e}: {line}"))
+        };
         log.lines().map(parse).collect::<Vec<_>>()
     };
     let printed = |nodes: &Nodes, text: &str| {

@@ -13,7 +13,12 @@ pub fn enter_own_mounts() -> bool {
         return false;
     }
     // SAFETY: the call changes only this thread's view of the file systems.
-    assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNS) }, 0, "{}", std::io::Error::last_os_error());
+    assert_eq!(
+        unsafe { libc::unshare(libc::CLONE_NEWNS) },
+        0,
+        "{}",
+        std::io::Error::last_os_error()
+    );
     run(Command::new("mount").args(["--make-rprivate", "/"]));
     true
 }

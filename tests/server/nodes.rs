@@ -62,17 +62,22 @@ impl Answer {
 pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     // The node has the time that the call gives it, and ten seconds more.
-    let given = path.split_once("timeout_ms=").and_then(|(_, rest)| rest.split('&').next()?.parse().ok());
+    let given =
+        path.split_once("timeout_ms=").and_then(|(_, rest)| rest.split('&').next()?.parse().ok());
     stream.set_read_timeout(Some(Duration::from_millis(10_000 + given.unwrap_or(0))))?;
     let length = body.len();
     write!(
         stream,
-        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+         Content-Length: {length}\r\n\r\n{body}"
     )?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let (head, body) = answer.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
-    let status = head.get(9..12).and_then(|code| code.parse().ok()).ok_or(std::io::ErrorKind::InvalidData)?;
+    let status = head
+        .get(9..12)
+        .and_then(|code| code.parse().ok())
+        .ok_or(std::io::ErrorKind::InvalidData)?;
     Ok(Answer { status, head: head.to_owned(), body: body.to_owned() })
 }
 
@@ -142,17 +147,27 @@ impl Nodes {
 
     /// Returns the `serve` command of one node.
     pub fn command(&self, at: usize) -> Command {
-        let seeds = self.ports[..self.founders].iter().map(|(_, peer)| format!("{}:{peer}", self.host));
+        let seeds =
+            self.ports[..self.founders].iter().map(|(_, peer)| format!("{}:{peer}", self.host));
         let (http, peer) = self.ports[at];
         let mut command = Command::new(&self.program);
         command
             .args(["serve", "--exit-with-stdin", "--name", &format!("node-{}", at + 1)])
-            .args(["--http", &format!("{}:{http}", self.http_host), "--peer", &format!("127.0.0.1:{peer}")])
+            .args([
+                "--http",
+                &format!("{}:{http}", self.http_host),
+                "--peer",
+                &format!("127.0.0.1:{peer}"),
+            ])
             .arg("--data")
             .arg(self.data(at))
             // A flag that differs between nodes has a placeholder for the id.
             .args(self.extra.iter().map(|flag| flag.replace("{id}", &(at + 1).to_string())))
-            .envs(self.environment.iter().map(|(name, value)| (name, value.replace("{id}", &(at + 1).to_string()))))
+            .envs(
+                self.environment
+                    .iter()
+                    .map(|(name, value)| (name, value.replace("{id}", &(at + 1).to_string()))),
+            )
             .stdin(Stdio::piped())
             .stdout(Stdio::null());
         if !self.extra.iter().any(|flag| flag == "--found-after-ms") {
@@ -160,9 +175,13 @@ impl Nodes {
             command.args(["--found-after-ms", "0"]);
         }
         match at.checked_sub(self.founders).map(|at| &self.joiners[at]) {
-            None if self.founders == 1 => command.args(["--bootstrap-expect", "1", "--seeds"]).args(seeds),
+            None if self.founders == 1 => {
+                command.args(["--bootstrap-expect", "1", "--seeds"]).args(seeds)
+            }
             None => command.args(["--seeds", &seeds.collect::<Vec<_>>().join(",")]),
-            Some((via, flags)) => command.args(["--seeds", &format!("127.0.0.1:{}", self.ports[*via].1)]).args(flags),
+            Some((via, flags)) => {
+                command.args(["--seeds", &format!("127.0.0.1:{}", self.ports[*via].1)]).args(flags)
+            }
         };
         command
     }
@@ -177,7 +196,8 @@ impl Nodes {
 
     /// Starts a node that joins the cluster through another one.
     pub fn start_joiner(&mut self, at: usize, via: usize, flags: &[&str]) {
-        self.joiners[at - self.founders] = (via, flags.iter().map(|flag| (*flag).to_owned()).collect());
+        self.joiners[at - self.founders] =
+            (via, flags.iter().map(|flag| (*flag).to_owned()).collect());
         self.restart(at);
     }
 
@@ -202,7 +222,12 @@ impl Nodes {
                 self.children[at] = None;
                 return status;
             }
-            assert!(begun.elapsed() < SOON, "node {} does not end; its log:\n{}", at + 1, self.log(at));
+            assert!(
+                begun.elapsed() < SOON,
+                "node {} does not end; its log:\n{}",
+                at + 1,
+                self.log(at)
+            );
             sleep(Duration::from_millis(20));
         }
     }
@@ -214,7 +239,10 @@ impl Nodes {
 
     /// Does the same as [`restart`](Self::restart), with another way to start the process.
     pub fn restart_by(&mut self, at: usize, spawn: impl FnOnce(Command) -> std::io::Result<Child>) {
-        let log = File::options().create(true).append(true).open(self.dir.path().join(format!("node-{}.log", at + 1)));
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join(format!("node-{}.log", at + 1)));
         let mut command = self.command(at);
         command.stderr(log.unwrap());
         self.children[at] = Some(spawn(command).unwrap());
@@ -222,7 +250,8 @@ impl Nodes {
 
     /// Starts a node whose standard output and standard error go elsewhere.
     pub fn restart_with_output(&mut self, at: usize, output: &dyn Fn() -> Stdio) {
-        self.children[at] = Some(self.command(at).stdout(output()).stderr(output()).spawn().unwrap());
+        self.children[at] =
+            Some(self.command(at).stdout(output()).stderr(output()).spawn().unwrap());
     }
 
     /// Sends SIGKILL, and waits until the process is gone.
@@ -254,11 +283,19 @@ impl Nodes {
 
     /// Changes the membership through any node, following the redirect to the leader. An error
     /// means that no answer came.
-    pub fn change(&self, through: usize, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
+    pub fn change(
+        &self,
+        through: usize,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> std::io::Result<Answer> {
         let answer = http(self.http_port(through), method, path, body)?;
         let problem = answer.json();
         match problem["leader"].as_u64() {
-            Some(leader) if problem["code"] == "not_leader" => self.change(leader as usize - 1, method, path, body),
+            Some(leader) if problem["code"] == "not_leader" => {
+                self.change(leader as usize - 1, method, path, body)
+            }
             _ => Ok(answer),
         }
     }
@@ -274,7 +311,12 @@ impl Nodes {
             if ready("cp") && ready("ap") {
                 return;
             }
-            assert!(begun.elapsed() < SOON, "node {} is not ready; its log:\n{}", at + 1, self.log(at));
+            assert!(
+                begun.elapsed() < SOON,
+                "node {} is not ready; its log:\n{}",
+                at + 1,
+                self.log(at)
+            );
             sleep(Duration::from_millis(20));
         }
     }
@@ -282,7 +324,8 @@ impl Nodes {
     /// Waits until a node is sure in `ap`. In a fresh cluster that takes 10 s.
     pub fn wait_sure(&self, at: usize) {
         until(&format!("node {} is sure", at + 1), || {
-            http(self.http_port(at), "GET", "/v1/cluster", "").is_ok_and(|answer| answer.json()["ap"]["sure"] == true)
+            http(self.http_port(at), "GET", "/v1/cluster", "")
+                .is_ok_and(|answer| answer.json()["ap"]["sure"] == true)
         });
     }
 
@@ -300,12 +343,18 @@ impl Nodes {
         let cut = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
         let others = peers.map(|peer| ((peer + 1).to_string(), cut.clone()));
         let faults = json!({ "peers": others.collect::<serde_json::Map<_, _>>() });
-        assert_eq!(http(self.http_port(at), "PUT", "/v1/faults", &faults.to_string()).unwrap().status, 200);
+        assert_eq!(
+            http(self.http_port(at), "PUT", "/v1/faults", &faults.to_string()).unwrap().status,
+            200
+        );
     }
 
     /// Ends the faults that were set at a node.
     pub fn heal(&self, at: usize) {
-        assert_eq!(http(self.http_port(at), "PUT", "/v1/faults", r#"{"peers":{}}"#).unwrap().status, 200);
+        assert_eq!(
+            http(self.http_port(at), "PUT", "/v1/faults", r#"{"peers":{}}"#).unwrap().status,
+            200
+        );
     }
 
     pub fn log(&self, at: usize) -> String {

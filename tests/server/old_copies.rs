@@ -16,7 +16,9 @@ fn copy(nodes: &mut Nodes, at: usize) -> PathBuf {
     let to = nodes.dir.path().join("copy");
     let pid = (!nodes.has_ended(at)).then(|| nodes.pid(at).to_string());
     let signal = |name: &str| {
-        pid.iter().for_each(|pid| assert!(Command::new("kill").arg(name).arg(pid).status().unwrap().success()))
+        pid.iter().for_each(|pid| {
+            assert!(Command::new("kill").arg(name).arg(pid).status().unwrap().success())
+        })
     };
     signal("-STOP");
     assert!(Command::new("cp").arg("-a").arg(nodes.data(at)).arg(&to).status().unwrap().success());
@@ -49,12 +51,15 @@ fn identity(nodes: &Nodes, at: usize) -> Value {
 fn wait_heard(nodes: &Nodes, by: usize, of: usize) {
     let starts = fs::read(nodes.data(of).join("starts")).unwrap();
     let start = u64::from_le_bytes(*starts.last_chunk().unwrap());
-    until("the start is stored", || identity(nodes, by)["last_starts"][(of + 1).to_string()] == start);
+    until("the start is stored", || {
+        identity(nodes, by)["last_starts"][(of + 1).to_string()] == start
+    });
 }
 
 fn register(nodes: &Nodes, at: usize, name: &str, owner: &str) -> u16 {
     let body = format!(r#"{{"owner":"{owner}"}}"#);
-    http(nodes.http_port(at), "PUT", &format!("/v1/cp/names/{name}"), &body).map_or(0, |answer| answer.status)
+    http(nodes.http_port(at), "PUT", &format!("/v1/cp/names/{name}"), &body)
+        .map_or(0, |answer| answer.status)
 }
 
 fn wait_registered(nodes: &Nodes, at: usize, name: &str, owner: &str) {
@@ -65,7 +70,9 @@ fn wait_registered(nodes: &Nodes, at: usize, name: &str, owner: &str) {
 fn wait_refused(nodes: &Nodes, one: usize, other: usize, why: &str) {
     for (at, peer) in [(one, other), (other, one)] {
         until(&format!("node {} says {why:?} of node {}", at + 1, peer + 1), || {
-            let is_shown = status(nodes, at)["nodes"][peer]["refused"].as_str().is_some_and(|line| line.contains(why));
+            let is_shown = status(nodes, at)["nodes"][peer]["refused"]
+                .as_str()
+                .is_some_and(|line| line.contains(why));
             is_shown && nodes.log(at).contains(why)
         });
     }
@@ -145,19 +152,33 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
     wait_unready(&nodes, a, &why);
     assert!(nodes.log(a).contains(&why), "{}", nodes.log(a));
     until("the leader says so too", || [b, c].iter().any(|at| nodes.log(*at).contains(&why)));
-    assert_eq!(http(nodes.http_port(a), "GET", "/v1/cp/names/lock?timeout_ms=500", "").unwrap().status / 100, 5);
+    assert_eq!(
+        http(nodes.http_port(a), "GET", "/v1/cp/names/lock?timeout_ms=500", "").unwrap().status
+            / 100,
+        5
+    );
 
     // The advice works.
     nodes.kill_all();
     let mut revived = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
     let from = nodes.data(a);
     let data = revived.data(0);
-    let done =
-        quorate(&["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--name", "node-1"]);
+    let done = quorate(&[
+        "restore",
+        "--from",
+        from.to_str().unwrap(),
+        "--data",
+        data.to_str().unwrap(),
+        "--name",
+        "node-1",
+    ]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     revived.restart(0);
     revived.wait_ready(0);
-    assert_eq!(http(revived.http_port(0), "GET", "/v1/cp/names/lock", "").unwrap().json()["owner"], "alice");
+    assert_eq!(
+        http(revived.http_port(0), "GET", "/v1/cp/names/lock", "").unwrap().json()["owner"],
+        "alice"
+    );
 }
 
 #[test]
@@ -185,7 +206,9 @@ fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_refused() {
     twin.restart(1);
     assert!(!twin.wait_ended(1).success());
     assert!(twin.log(1).contains("node 2 is still running at"), "{}", twin.log(1));
-    until("the refusal is over", || [0, 2].iter().all(|at| status(&nodes, *at)["nodes"][1]["refused"].is_null()));
+    until("the refusal is over", || {
+        [0, 2].iter().all(|at| status(&nodes, *at)["nodes"][1]["refused"].is_null())
+    });
     // Node 3 shakes hands anew, and then needs node 2.
     nodes.kill(0);
     nodes.kill(2);

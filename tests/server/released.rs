@@ -9,7 +9,8 @@ use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
 fn releases() -> Vec<PathBuf> {
     let golden = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")).unwrap();
-    let found = golden.map(|entry| entry.unwrap().path()).filter(|dir| dir.join("data.tar.gz").exists());
+    let found =
+        golden.map(|entry| entry.unwrap().path()).filter(|dir| dir.join("data.tar.gz").exists());
     let found = found.collect::<Vec<_>>();
     assert!(!found.is_empty());
     found
@@ -21,17 +22,28 @@ fn check(release: &Path, fill: impl Fn(&Path)) {
     fill(&nodes.data(0));
     nodes.restart(0);
     nodes.wait_ready(0);
-    let read = |path, field: &str| http(nodes.http_port(0), "GET", path, "").unwrap().json()[field].clone();
-    let recorded = |file, field: &str| {
-        serde_json::from_slice::<serde_json::Value>(&fs::read(release.join(file)).unwrap()).unwrap()[field].clone()
+    let read = |path, field: &str| {
+        http(nodes.http_port(0), "GET", path, "").unwrap().json()[field].clone()
     };
-    for (path, file, field) in
-        [("/v1/cp/names", "names.json", "names"), ("/v1/cp/groups/web/members", "web.json", "members")]
-    {
-        assert!(recorded(file, field).as_array().is_some_and(|entries| !entries.is_empty()), "{file}");
+    let recorded = |file, field: &str| {
+        serde_json::from_slice::<serde_json::Value>(&fs::read(release.join(file)).unwrap()).unwrap()
+            [field]
+            .clone()
+    };
+    for (path, file, field) in [
+        ("/v1/cp/names", "names.json", "names"),
+        ("/v1/cp/groups/web/members", "web.json", "members"),
+    ] {
+        assert!(
+            recorded(file, field).as_array().is_some_and(|entries| !entries.is_empty()),
+            "{file}"
+        );
         assert_eq!(read(path, field), recorded(file, field), "{path}");
     }
-    assert_eq!(http(nodes.http_port(0), "POST", "/v1/cp/leases/kept/keepalive", "").unwrap().status, 200);
+    assert_eq!(
+        http(nodes.http_port(0), "POST", "/v1/cp/leases/kept/keepalive", "").unwrap().status,
+        200
+    );
 }
 
 #[test]
@@ -40,7 +52,15 @@ fn the_data_directory_of_each_release_is_read() {
         check(&release, |data| {
             fs::create_dir(data).unwrap();
             let mut tar = Command::new("tar");
-            assert!(tar.arg("-xzf").arg(release.join("data.tar.gz")).arg("-C").arg(data).status().unwrap().success());
+            assert!(
+                tar.arg("-xzf")
+                    .arg(release.join("data.tar.gz"))
+                    .arg("-C")
+                    .arg(data)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
         });
     }
 }

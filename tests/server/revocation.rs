@@ -96,14 +96,23 @@ async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps
         kept.push(Stream::open(node.addr, path, &[("Authorization", &boss.bearer)]).await);
     }
     let mut doomed = Vec::from(paths.map(|path| node.unread(&stolen, path)));
-    doomed.extend(["/v1/cp/watch", "/v1/ap/watch", "/v1/ap/inbox/o"].map(|path| node.unread(&narrowed, path)));
+    doomed.extend(
+        ["/v1/cp/watch", "/v1/ap/watch", "/v1/ap/inbox/o"].map(|path| node.unread(&narrowed, path)),
+    );
     // These two have more to send than their sockets take.
     doomed.push(node.unread(&stolen, "/v1/cp/watch"));
     for batch in 0..8 {
         let meta = json!({ "m": "x".repeat(16_000) });
-        let register = |at| json!({ "register": { "name": format!("{batch}-{at}"), "owner": "o", "meta": meta } });
+        let register = |at| {
+            json!({
+                "register": { "name": format!("{batch}-{at}"), "owner": "o", "meta": meta },
+            })
+        };
         let body = json!({ "commands": (0..60).map(register).collect::<Vec<_>>() }).to_string();
-        assert_eq!(node.call(&boss, "POST", "/v1/cp/batch?timeout_ms=30000", &body).await.status, 200);
+        assert_eq!(
+            node.call(&boss, "POST", "/v1/cp/batch?timeout_ms=30000", &body).await.status,
+            200
+        );
     }
     doomed.push(node.unread(&stolen, "/v1/cluster/backup?timeout_ms=30000"));
     let owner = r#"{"owner":"o"}"#;
@@ -118,7 +127,10 @@ async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps
     assert!(held_back.read(&mut [0]).is_ok());
     assert_eq!(node.call(&boss, "GET", "/v1/cp/names/late", "").await.status, 404);
     for mode in ["cp", "ap"] {
-        assert_eq!(node.call(&boss, "PUT", &format!("/v1/{mode}/names/n"), owner).await.status, 201);
+        assert_eq!(
+            node.call(&boss, "PUT", &format!("/v1/{mode}/names/n"), owner).await.status,
+            201
+        );
     }
     node.call(&boss, "POST", "/v1/cp/names/n/messages", r#"{"message":1}"#).await;
     for (stream, wanted) in kept.iter_mut().zip(["change", "change", "message"]) {
@@ -159,7 +171,9 @@ async fn a_permit_is_lost_when_its_holder_can_no_longer_watch_for_a_plain_lock()
     let worker = credential("worker", &[], true);
     let other = credential("other", &[], true);
     let node = Guarded::start(&[&worker.line, &other.line]);
-    let client = Client::builder().endpoints([node.addr.to_string()]).credential(&worker.bearer["Bearer ".len()..]);
+    let client = Client::builder()
+        .endpoints([node.addr.to_string()])
+        .credential(&worker.bearer["Bearer ".len()..]);
     let semaphore = Semaphore::new(&client.build().unwrap(), "job", "worker", 2).unwrap();
     let permit = semaphore.ttl(Duration::from_secs(30)).acquire().await.unwrap();
 

@@ -21,9 +21,21 @@ struct Run(Child);
 impl Run {
     fn start(port: u16, args: &[&str], script: &str) -> Self {
         let mut command = Command::new(QUORATE);
-        command.args(["run", "--group", "web", "--member", "10.0.0.5:80"]).args(args).args(["--", "sh", "-c", script]);
-        command.env_remove("QUORATE_MODE").env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{port}"));
-        Self(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+        command
+            .args(["run", "--group", "web", "--member", "10.0.0.5:80"])
+            .args(args)
+            .args(["--", "sh", "-c", script]);
+        command
+            .env_remove("QUORATE_MODE")
+            .env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{port}"));
+        Self(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        )
     }
 
     fn signal(&self, signal: Signal) {
@@ -61,7 +73,16 @@ fn a_program_is_in_its_group_while_its_check_succeeds_consistently() {
     let health = HealthEndpoint::start(503);
     let url = health.url("/health?deep=1");
     let with_password = url.replace("//", "//me:p%40ss@");
-    let flags = ["--check", &with_password, "--check-period", "50ms", "--check-header", "Host: shop", "--drain", "0"];
+    let flags = [
+        "--check",
+        &with_password,
+        "--check-period",
+        "50ms",
+        "--check-header",
+        "Host: shop",
+        "--drain",
+        "0",
+    ];
     let run = Run::start(port, &flags, "exec sleep 1000");
     health.wait_for_more_requests(5);
     assert!(!is_member(port), "it has joined although it is not healthy");
@@ -79,11 +100,22 @@ fn a_program_is_in_its_group_while_its_check_succeeds_consistently() {
     let (code, printed) = run.ended();
     assert_eq!(code, 128 + 15);
     assert_eq!(printed.matches("10.0.0.5:80 has joined web").count(), 2, "{printed}");
-    let waits = format!("quorate: 10.0.0.5:80 joins web once its check succeeds: {url} responded with 503\n");
+    let waits = format!(
+        "quorate: 10.0.0.5:80 joins web once its check succeeds: {url} responded with 503\n"
+    );
     assert_eq!(printed.matches(&waits).count(), 1, "{printed}");
-    assert!(printed.contains(&format!("quorate: 10.0.0.5:80 leaves web: {url} responded with 500")), "{printed}");
-    let parts = ["GET /health?deep=1 HTTP/1.1\r\n", "host: shop\r\n", "authorization: Basic bWU6cEBzcw==\r\n"];
-    assert!(health.requests().iter().any(|request| parts.iter().all(|part| request.contains(part))));
+    assert!(
+        printed.contains(&format!("quorate: 10.0.0.5:80 leaves web: {url} responded with 500")),
+        "{printed}"
+    );
+    let parts = [
+        "GET /health?deep=1 HTTP/1.1\r\n",
+        "host: shop\r\n",
+        "authorization: Basic bWU6cEBzcw==\r\n",
+    ];
+    assert!(
+        health.requests().iter().any(|request| parts.iter().all(|part| request.contains(part)))
+    );
 }
 
 #[test]
@@ -92,7 +124,11 @@ fn a_check_can_be_a_tcp_connection_or_a_command() {
     let port = nodes.http_port(0);
     let quick = ["--check-period", "200ms", "--check-failures", "1"];
     let address = format!("127.0.0.1:{}", free_port());
-    let run = Run::start(port, &[&quick[..], &["--check", &format!("tcp://{address}")]].concat(), "exec sleep 1000");
+    let run = Run::start(
+        port,
+        &[&quick[..], &["--check", &format!("tcp://{address}")]].concat(),
+        "exec sleep 1000",
+    );
     let listener = TcpListener::bind(address).unwrap();
     until("it has joined", || is_member(port));
     drop(listener);
@@ -101,15 +137,20 @@ fn a_check_can_be_a_tcp_connection_or_a_command() {
 
     // Once the file `hang` exists, the command waits for a child in another process group.
     let dir = temporary();
-    let check =
-        format!("cd {}; test ! -e hang || {{ setsid sleep 1000 & echo $! >> pids; wait; }}", dir.path().display());
-    let _run = Run::start(port, &[&quick[..], &["--check-command", &check]].concat(), "exec sleep 1000");
+    let check = format!(
+        "cd {}; test ! -e hang || {{ setsid sleep 1000 & echo $! >> pids; wait; }}",
+        dir.path().display()
+    );
+    let _run =
+        Run::start(port, &[&quick[..], &["--check-command", &check]].concat(), "exec sleep 1000");
     until("it has joined", || is_member(port));
     fs::write(dir.path().join("hang"), "").unwrap();
     until("it has left", || !is_member(port));
     until("the child of the command is killed", || {
         let pids = fs::read_to_string(dir.path().join("pids")).unwrap_or_default();
-        pids.lines().next().is_some_and(|pid| test_kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap()).is_err())
+        pids.lines().next().is_some_and(|pid| {
+            test_kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap()).is_err()
+        })
     });
     fs::remove_file(dir.path().join("hang")).unwrap();
     until("it has joined again", || is_member(port));
@@ -128,7 +169,8 @@ fn a_drain_is_skipped_after_a_second_signal_or_for_a_program_that_never_joined()
     assert_eq!(run.ended().0, 128 + 2, "the program has received the first signal");
 
     let health = HealthEndpoint::start(503);
-    let mut run = Run::start(port, &["--drain", "1h", "--check", &health.url("/")], "exec sleep 1000");
+    let mut run =
+        Run::start(port, &["--drain", "1h", "--check", &health.url("/")], "exec sleep 1000");
     until("it is checked", || !health.requests().is_empty());
     run.signal(Signal::TERM);
     until("it has ended", || run.0.try_wait().unwrap().is_some());
@@ -140,8 +182,8 @@ fn a_program_leaves_its_group_before_it_is_asked_to_end() {
     let port = nodes.http_port(0);
     // When it is asked to end, the program lists its group at another node.
     let script = format!(
-        "trap '{QUORATE} members web --endpoints http://127.0.0.1:{}; exit 5' TERM; trap 'echo reloaded' HUP; \
-         while :; do sleep 0.02; done",
+        "trap '{QUORATE} members web --endpoints http://127.0.0.1:{}; exit 5' TERM; trap 'echo \
+         reloaded' HUP; while :; do sleep 0.02; done",
         nodes.http_port(1)
     );
     let run = Run::start(port, &["--meta", r#"{"rack":"b2"}"#, "--drain", "700ms"], &script);
@@ -153,7 +195,10 @@ fn a_program_leaves_its_group_before_it_is_asked_to_end() {
     let signalled_at = Instant::now();
     run.signal(Signal::TERM);
     let (code, printed) = run.ended();
-    assert!(signalled_at.elapsed() >= Duration::from_millis(700) && printed.contains("draining"), "{printed}");
+    assert!(
+        signalled_at.elapsed() >= Duration::from_millis(700) && printed.contains("draining"),
+        "{printed}"
+    );
     assert_eq!(code, 5);
     assert!(printed.contains("reloaded") && printed.contains("none"), "{printed}");
     assert!(!printed.contains("b2"), "it was still a member: {printed}");
@@ -162,12 +207,18 @@ fn a_program_leaves_its_group_before_it_is_asked_to_end() {
     let run = Run::start(port, &[], "sleep 0.5; exit 7");
     assert_eq!(run.ended().0, 7);
     assert!(!is_member(port));
-    let run =
-        Command::new(QUORATE).args(["run", "--group", "g", "--member", "a:1", "--", "/no/such"]).output().unwrap();
+    let run = Command::new(QUORATE)
+        .args(["run", "--group", "g", "--member", "a:1", "--", "/no/such"])
+        .output()
+        .unwrap();
     assert_eq!(run.status.code(), Some(127), "{}", stderr(&run));
     for wrong in ["here", "localhost:80/health", "ftp://localhost/", "tcp://localhost"] {
         let args = ["run", "--group", "g", "--member", "a:1", "--check", wrong, "--", "true"];
-        assert_eq!(Command::new(QUORATE).args(args).output().unwrap().status.code(), Some(64), "{wrong}");
+        assert_eq!(
+            Command::new(QUORATE).args(args).output().unwrap().status.code(),
+            Some(64),
+            "{wrong}"
+        );
     }
 }
 
@@ -182,7 +233,8 @@ fn a_program_outlives_the_registry_and_joins_again() {
     until("it has joined", || is_member(port));
     let lease = || {
         let members = cli::run(port, &["members", "web", "--json"]);
-        let members = serde_json::from_str::<serde_json::Value>(&cli::stdout(&members)).unwrap_or_default();
+        let members =
+            serde_json::from_str::<serde_json::Value>(&cli::stdout(&members)).unwrap_or_default();
         members["members"][0]["lease"].as_str().map(str::to_owned)
     };
     let first = lease();
@@ -216,7 +268,11 @@ fn a_killed_run_leaves_neither_a_member_nor_a_program() {
     let port = nodes.http_port(0);
     let dir = temporary();
     let pid = dir.path().join("pid");
-    let run = Run::start(port, &["--ttl", "1s"], &format!("echo $$ > {}; exec sleep 1000", pid.display()));
+    let run = Run::start(
+        port,
+        &["--ttl", "1s"],
+        &format!("echo $$ > {}; exec sleep 1000", pid.display()),
+    );
     until("it has joined", || is_member(port));
     let program = Pid::from_raw(fs::read_to_string(pid).unwrap().trim().parse().unwrap()).unwrap();
     drop(run);

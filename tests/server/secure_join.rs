@@ -68,9 +68,21 @@ impl SecuredCluster {
         let name = format!("node-{id}");
         let log = fs::File::create(self.dir.path().join(format!("log-{id}"))).unwrap();
         let child = Command::new(QUORATE)
-            .args(["serve", "--exit-with-stdin", "--name", &name, "--data", &self.file(&format!("data-{id}"))])
+            .args([
+                "serve",
+                "--exit-with-stdin",
+                "--name",
+                &name,
+                "--data",
+                &self.file(&format!("data-{id}")),
+            ])
             .args(["--http", &format!("127.0.0.1:{http}"), "--peer", &peer])
-            .args(["--peer-cert", &self.file(&format!("{name}.crt")), "--peer-key", &self.file(&format!("{name}.key"))])
+            .args([
+                "--peer-cert",
+                &self.file(&format!("{name}.crt")),
+                "--peer-key",
+                &self.file(&format!("{name}.key")),
+            ])
             .args(["--advertise-http", &format!("https://localhost:{http}")])
             .args(&self.serve)
             .args(more)
@@ -88,7 +100,14 @@ impl SecuredCluster {
 
     /// Runs a command with this user's credential, against these servers.
     fn by(&self, who: &str, endpoints: &str, args: &[&str]) -> std::process::Output {
-        let shown = ["--endpoints", endpoints, "--tls-roots", &self.ca, "--credential-file", &self.file(who)];
+        let shown = [
+            "--endpoints",
+            endpoints,
+            "--tls-roots",
+            &self.ca,
+            "--credential-file",
+            &self.file(who),
+        ];
         quorate(&[args, &shown].concat())
     }
 }
@@ -113,7 +132,8 @@ fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
     let there = url(&two);
     until("the node has not joined", || {
         let status = secured.by("boss", &at, &["cluster", "--json"]);
-        let status = serde_json::from_slice::<serde_json::Value>(&status.stdout).unwrap_or_default();
+        let status =
+            serde_json::from_slice::<serde_json::Value>(&status.stdout).unwrap_or_default();
         status["nodes"][1]["role"] == "voter"
     });
     until("the newcomer does not know the name", || {
@@ -154,22 +174,30 @@ fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refuse
     let secured = SecuredCluster::new();
     let one = secured.node(1, &["--found-after-ms", "0"]);
     let at = url(&one);
-    let run = |who, command: &str| secured.by(who, &at, &command.split(' ').collect::<Vec<_>>()).status.success();
+    let run = |who, command: &str| {
+        secured.by(who, &at, &command.split(' ').collect::<Vec<_>>()).status.success()
+    };
     until("the node serves", || run("clerk", "register x --owner a"));
     // A line that repeats is not held back.
-    for command in ["register x --owner b --takeover", "register x --owner b --takeover", "unregister x"] {
+    for command in
+        ["register x --owner b --takeover", "register x --owner b --takeover", "unregister x"]
+    {
         assert!(run("clerk", command), "{command}");
     }
     // This one changes nothing.
     run("clerk", "unregister x");
-    assert!(run("boss", &format!("backup {}", secured.file("backup"))) && !run("boss", "cluster remove 9"));
+    assert!(
+        run("boss", &format!("backup {}", secured.file("backup")))
+            && !run("boss", "cluster remove 9")
+    );
     fs::write(secured.file("nobody"), "quorate_00").unwrap();
     assert!((0..5).all(|_| !run("nobody", "names")) && !run("clerk", "cluster snapshot"));
     // A node that stops logs what it has held back.
     let mut one = one;
     one.child.wait().unwrap();
     let log = secured.log(1);
-    let lines = log.lines().filter_map(|line| Some(line.split_once(" audit: ")?.1)).collect::<Vec<_>>();
+    let lines =
+        log.lines().filter_map(|line| Some(line.split_once(" audit: ")?.1)).collect::<Vec<_>>();
     let takeover = r#"takeover credential="clerk" address=127.0.0.1 on="cp name x" result="done""#;
     let expected = [
         takeover,
@@ -179,7 +207,10 @@ fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refuse
         r#"remove credential="boss" address=127.0.0.1 on="node 9" result="refused""#,
         "refused calls without a valid token address=127.0.0.1 calls=1",
         "refused calls without a valid token address=127.0.0.1 calls=4",
-        r#"refused calls that the credential does not allow credential="clerk" address=127.0.0.1 calls=1"#,
+        concat!(
+            r#"refused calls that the credential does not allow credential="clerk" "#,
+            r#"address=127.0.0.1 calls=1"#,
+        ),
     ];
     assert_eq!(lines, expected, "{log}");
 }

@@ -65,13 +65,17 @@ fn tls(ca: &Path, own: Option<&Files>) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
     let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let builder = builder.with_root_certificates(roots);
     let config = match own {
         None => builder.with_no_client_auth(),
         Some(own) => {
             let chain = vec![CertificateDer::from_pem_file(&own.cert).unwrap()];
-            builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&own.key).unwrap()).unwrap()
+            builder
+                .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&own.key).unwrap())
+                .unwrap()
         }
     };
     TlsConnector::from(Arc::new(config))
@@ -82,7 +86,9 @@ async fn livez(port: u16, connector: &TlsConnector) -> io::Result<(u16, Certific
     let stream = TcpStream::connect(("127.0.0.1", port)).await?;
     let mut stream = connector.connect(ServerName::try_from("localhost").unwrap(), stream).await?;
     let shown = stream.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned();
-    stream.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
+    stream
+        .write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        .await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
     let status = answer.get(9..12).and_then(|status| status.parse().ok());
@@ -112,8 +118,13 @@ async fn certificates_are_renewed_while_a_node_runs() {
     let (status, first) = until(async || livez(node.port, &connector).await.ok()).await;
     assert_eq!(status, 200);
     authority.issue(node.dir.path(), "http", "localhost");
-    let changed =
-        async || livez(node.port, &connector).await.ok().map(|(_, shown)| shown).filter(|shown| *shown != first);
+    let changed = async || {
+        livez(node.port, &connector)
+            .await
+            .ok()
+            .map(|(_, shown)| shown)
+            .filter(|shown| *shown != first)
+    };
     let second = until(changed).await;
     // An unreadable file changes nothing. After SIGHUP the node reads its files at once, and lives
     // on.
@@ -143,7 +154,14 @@ async fn with_a_client_authority_only_its_clients_are_accepted() {
     let files = authority.issue(dir.path(), "http", "localhost");
     let own = clients.issue(dir.path(), "own", "client");
     let foreign = authority.issue(dir.path(), "foreign", "client");
-    let flags = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--tls-client-ca", client_ca.to_str().unwrap()];
+    let flags = [
+        "--tls-cert",
+        &files.cert,
+        "--tls-key",
+        &files.key,
+        "--tls-client-ca",
+        client_ca.to_str().unwrap(),
+    ];
     let node = SingleNode::start(dir, &flags);
     let connector = tls(&ca, Some(&own));
     assert_eq!(until(async || livez(node.port, &connector).await.ok()).await.0, 200);
@@ -161,14 +179,26 @@ pub fn new_credential(args: &[&str]) -> (String, String) {
 }
 
 /// Returns the status of one request with this token.
-async fn request(port: u16, token: Option<&str>, method: &str, path: &str, body: &str) -> io::Result<u16> {
+async fn request(
+    port: u16,
+    token: Option<&str>,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> io::Result<u16> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
     let shown = token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
-    let head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{shown}");
-    stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    let head =
+        format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{shown}");
+    stream
+        .write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
+        .await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
-    answer.get(9..12).and_then(|status| status.parse().ok()).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    answer
+        .get(9..12)
+        .and_then(|status| status.parse().ok())
+        .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 #[tokio::test]
@@ -180,24 +210,39 @@ async fn a_credential_counts_until_it_leaves_the_file_and_no_secret_is_logged() 
     fs::write(&file, format!("{team_line}\n{boss_line}\n")).unwrap();
     let node = SingleNode::start(dir, &["--credentials", file.to_str().unwrap()]);
     let port = node.port;
-    until(async || request(port, None, "GET", "/readyz", "").await.ok().filter(|status| *status == 200)).await;
+    until(async || {
+        request(port, None, "GET", "/readyz", "").await.ok().filter(|status| *status == 200)
+    })
+    .await;
     let last = if boss.ends_with('0') { '1' } else { '0' };
     let wrong = format!("{}{last}", &boss[..boss.len() - 1]);
     let register = ("PUT", "/v1/ap/names/team%2Fx", "{\"owner\":\"o\"}");
-    for (token, status) in
-        [(None, 401), (Some("nonsense"), 401), (Some(wrong.as_str()), 401), (Some(team.as_str()), 201)]
-    {
+    for (token, status) in [
+        (None, 401),
+        (Some("nonsense"), 401),
+        (Some(wrong.as_str()), 401),
+        (Some(team.as_str()), 201),
+    ] {
         assert_eq!(request(port, token, register.0, register.1, register.2).await.unwrap(), status);
     }
     assert_eq!(request(port, Some(&boss), "GET", "/v1/cluster", "").await.unwrap(), 200);
     fs::write(&file, format!("{boss_line}\n")).unwrap();
-    until(async || request(port, Some(&team), "GET", "/v1/cluster", "").await.ok().filter(|status| *status == 401))
-        .await;
+    until(async || {
+        request(port, Some(&team), "GET", "/v1/cluster", "")
+            .await
+            .ok()
+            .filter(|status| *status == 401)
+    })
+    .await;
     assert_eq!(request(port, Some(&boss), "GET", "/v1/cluster", "").await.unwrap(), 200);
     let log = node.log();
     assert!(log.contains("read again"), "the log is empty: {log}");
-    let hash =
-        |line: &str| serde_json::from_str::<serde_json::Value>(line).unwrap()["sha256"].as_str().unwrap().to_owned();
+    let hash = |line: &str| {
+        serde_json::from_str::<serde_json::Value>(line).unwrap()["sha256"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
     for secret in [&team, &boss, &wrong, &hash(&team_line), &hash(&boss_line)] {
         assert!(
             !log.contains(secret.as_str()) && !log.contains(&secret[secret.len() - 32..]),
@@ -214,7 +259,8 @@ fn start_and_stop(flags: &[&str]) -> Output {
     serve.args(["serve", "--exit-with-stdin", "--data"]).arg(dir.path()).args(flags);
     // The node may or may not log its election before it stops.
     serve.env("RUST_LOG", "off");
-    let mut node = serve.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut node =
+        serve.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     BufReader::new(node.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     node.wait_with_output().unwrap()
 }
@@ -228,7 +274,10 @@ fn an_unprotected_address_is_warned_of_unless_it_is_loopback() {
     let printed = stderr(&start_and_stop(&["--http", &open_http, "--peer", &open_peer]));
     for missing in ["--tls-cert", "--credentials", "--peer-cert"] {
         assert_eq!(
-            printed.lines().filter(|line| line.starts_with("warning:") && line.contains(missing)).count(),
+            printed
+                .lines()
+                .filter(|line| line.starts_with("warning:") && line.contains(missing))
+                .count(),
             1,
             "{printed}"
         );
@@ -241,8 +290,19 @@ fn an_unprotected_address_is_warned_of_unless_it_is_loopback() {
     let dir = temporary();
     let file = dir.path().join("credentials");
     fs::write(&file, new_credential(&["boss", "--admin"]).1).unwrap();
-    let printed = stderr(&start_and_stop(&["--http", &http, "--peer", &peer, "--credentials", file.to_str().unwrap()]));
-    assert!(printed.starts_with("warning: every user of this machine") && printed.contains("--peer-cert"), "{printed}");
+    let printed = stderr(&start_and_stop(&[
+        "--http",
+        &http,
+        "--peer",
+        &peer,
+        "--credentials",
+        file.to_str().unwrap(),
+    ]));
+    assert!(
+        printed.starts_with("warning: every user of this machine")
+            && printed.contains("--peer-cert"),
+        "{printed}"
+    );
     assert_eq!(printed.lines().count(), 1, "{printed}");
 }
 
@@ -256,14 +316,28 @@ fn flags_that_do_not_fit_together_are_refused_with_a_line_that_says_what_to_do()
     fs::write(&empty, "").unwrap();
     let empty = empty.to_str().unwrap();
     let own = authority.issue(dir.path(), "own", "node-1.quorate");
-    let whole =
-        |cert, keys| ["--peer-cert", cert, "--peer-key", &own.key, "--peer-ca", &own.cert, "--cluster-key-file", keys];
+    let whole = |cert, keys| {
+        [
+            "--peer-cert",
+            cert,
+            "--peer-key",
+            &own.key,
+            "--peer-ca",
+            &own.cert,
+            "--cluster-key-file",
+            keys,
+        ]
+    };
     let at = [format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port())];
     for (flags, code, expected) in [
         (&["--tls-cert", &one.cert][..], 64, "--tls-key"),
         (&["--tls-key", &one.key], 64, "--tls-cert"),
         (&["--tls-client-ca", &one.cert], 64, "--tls-cert"),
-        (&["--tls-cert", &one.cert, "--tls-key", &one.key, "--advertise-http", "http://a:1"], 64, "https://"),
+        (
+            &["--tls-cert", &one.cert, "--tls-key", &one.key, "--advertise-http", "http://a:1"],
+            64,
+            "https://",
+        ),
         (&["--advertise-http", "ftp://a:1"], 64, "http://"),
         (&["--tls-cert", &one.cert, "--tls-key", &two.key], 3, &two.key),
         (&["--tls-cert", empty, "--tls-key", &one.key], 3, "certificate"),
@@ -271,20 +345,31 @@ fn flags_that_do_not_fit_together_are_refused_with_a_line_that_says_what_to_do()
         (&["--tls-cert", "/nowhere", "--tls-key", &one.key], 3, "/nowhere"),
         (&["--peer-cert", &one.cert], 64, "--peer-ca"),
         (&["--cluster-key-file", empty], 64, "--peer-cert"),
-        (&["--peer-cert", &one.cert, "--peer-key", &one.key, "--peer-ca", &one.cert], 64, "--cluster-key-file"),
+        (
+            &["--peer-cert", &one.cert, "--peer-key", &one.key, "--peer-ca", &one.cert],
+            64,
+            "--cluster-key-file",
+        ),
         (&whole(&one.cert, empty), 3, "node-1.quorate"),
         (&whole(&own.cert, empty), 3, "--cluster-key-file"),
         (&["--credentials", empty], 3, "nobody could come in"),
         (&["--credentials", "/nowhere"], 3, "/nowhere"),
     ] {
-        let output = start_and_stop(&[&["--name", "node-1", "--http", &at[0], "--peer", &at[1]], flags].concat());
+        let output = start_and_stop(
+            &[&["--name", "node-1", "--http", &at[0], "--peer", &at[1]], flags].concat(),
+        );
         let printed = stderr(&output);
         assert_eq!(output.status.code(), Some(code), "{flags:?}: {printed}");
-        let printed = printed.lines().filter(|line| !line.starts_with("warning:")).collect::<Vec<_>>();
+        let printed =
+            printed.lines().filter(|line| !line.starts_with("warning:")).collect::<Vec<_>>();
         assert!(printed.len() == 1 && printed[0].contains(expected), "{flags:?}: {printed:?}");
     }
     let idle = quorate(&["credential", "new", "idle"]);
-    assert!(idle.status.success() && stderr(&idle).contains("allows only /metrics"), "{}", stderr(&idle));
+    assert!(
+        idle.status.success() && stderr(&idle).contains("allows only /metrics"),
+        "{}",
+        stderr(&idle)
+    );
 }
 
 /// Returns the flags that protect a cluster's links. Each node's certificate is `node-{id}.crt`.
@@ -315,7 +400,10 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
     let mut nodes = Nodes::start(3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     for mode in ["cp", "ap"] {
         let path = format!("/v1/{mode}/names/x");
-        assert_eq!(http(nodes.http_port(0), "PUT", &path, "{\"owner\":\"o\"}").unwrap().status, 201);
+        assert_eq!(
+            http(nodes.http_port(0), "PUT", &path, "{\"owner\":\"o\"}").unwrap().status,
+            201
+        );
         let begun = Instant::now();
         while http(nodes.http_port(2), "GET", &path, "").unwrap().status != 200 {
             assert!(begun.elapsed() < SOON);
@@ -324,7 +412,11 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
     let status = |at: usize| http(nodes.http_port(at), "GET", "/v1/cluster", "").unwrap().json();
     let begun = Instant::now();
     let alive = |status: &serde_json::Value| {
-        status["nodes"].as_array().unwrap().iter().all(|node| matches!(node["state"].as_str(), Some("alive" | "me")))
+        status["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|node| matches!(node["state"].as_str(), Some("alive" | "me")))
     };
     while !alive(&status(0)) {
         assert!(begun.elapsed() < SOON, "{}", status(0));
@@ -342,8 +434,11 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
     let begun = Instant::now();
     loop {
         let here = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
-        let there = http(nodes.http_port(2), "GET", "/v1/cluster", "").map(|answer| answer.json()).unwrap_or_default();
-        let refused = |status: &serde_json::Value, node: usize| status["nodes"][node]["refused"].is_string();
+        let there = http(nodes.http_port(2), "GET", "/v1/cluster", "")
+            .map(|answer| answer.json())
+            .unwrap_or_default();
+        let refused =
+            |status: &serde_json::Value, node: usize| status["nodes"][node]["refused"].is_string();
         if refused(&here, 2) && here["rejected"]["last"].is_string() && refused(&there, 0) {
             break;
         }
@@ -356,13 +451,17 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
     }
     assert_eq!((readiness(0).status, readiness(2).status), (200, 503));
     assert!(nodes.log(0).contains("certificates") && nodes.log(2).contains("certificates"));
-    assert_eq!(http(nodes.http_port(1), "PUT", "/v1/cp/names/y", "{\"owner\":\"o\"}").unwrap().status, 201);
+    assert_eq!(
+        http(nodes.http_port(1), "PUT", "/v1/cp/names/y", "{\"owner\":\"o\"}").unwrap().status,
+        201
+    );
 }
 
 /// TLS uses ring alone, so that a fresh machine needs no other C library or code generator.
 #[test]
 fn no_other_cryptography_is_linked() {
-    let lock = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.lock")).unwrap();
+    let lock =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.lock")).unwrap();
     assert!(lock.contains("name = \"ring\"") && lock.contains("name = \"rustls\""));
     for foreign in ["openssl-sys", "aws-lc-sys", "aws-lc-rs", "native-tls", "openssl"] {
         assert!(!lock.contains(&format!("name = \"{foreign}\"\n")), "{foreign} has come in");

@@ -10,7 +10,8 @@ use super::nodes::{Nodes, QUORATE, free_port, http, listing, quorate, stderr};
 
 /// Runs `serve` with these flags until the node gives up, and returns its exit code and its line.
 fn refused(args: &[&str]) -> (i32, String) {
-    let ports = [free_port().to_string(), free_port().to_string()].map(|port| format!("127.0.0.1:{port}"));
+    let ports =
+        [free_port().to_string(), free_port().to_string()].map(|port| format!("127.0.0.1:{port}"));
     let mut command = Command::new(QUORATE);
     command.arg("serve").args(args);
     for (flag, addr) in ["--http", "--peer"].into_iter().zip(&ports) {
@@ -18,7 +19,11 @@ fn refused(args: &[&str]) -> (i32, String) {
             command.args([flag, addr]);
         }
     }
-    command.arg("--exit-with-stdin").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command
+        .arg("--exit-with-stdin")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     // If the node does start, it is killed with the test, which then fails.
     let stdin = child.stdin.take();
@@ -92,7 +97,10 @@ fn a_directory_of_another_node_cluster_or_layout_is_refused_and_left_alone() {
     assert!(line.contains("layout 99"), "{line}");
 
     // As if the Raft directory had been copied from another cluster's node.
-    let cluster = serde_json::from_str::<serde_json::Value>(&kept).unwrap()["cluster"].as_str().unwrap().to_owned();
+    let cluster = serde_json::from_str::<serde_json::Value>(&kept).unwrap()["cluster"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     fs::write(&identity, kept.replace(&cluster, "0123456789abcdef")).unwrap();
     let (code, line) = refused(&["--data", &data]);
     assert_eq!(code, 3);
@@ -105,7 +113,9 @@ fn a_directory_of_another_node_cluster_or_layout_is_refused_and_left_alone() {
 #[test]
 fn a_torn_sled_snapshot_of_a_kill_is_cleaned_away_and_nothing_is_lost() {
     let (nodes, port) = used();
-    let raft = listing(&nodes.data(0)).into_iter().find(|(path, _)| path.ends_with("raft/db") || path.ends_with("db"));
+    let raft = listing(&nodes.data(0))
+        .into_iter()
+        .find(|(path, _)| path.ends_with("raft/db") || path.ends_with("db"));
     let dir = raft.expect("a sled directory").0.parent().unwrap().to_owned();
     fs::write(dir.join("snap.0000000000ffffff.generating"), b"torn").unwrap();
     still_there(nodes, port);
@@ -114,12 +124,17 @@ fn a_torn_sled_snapshot_of_a_kill_is_cleaned_away_and_nothing_is_lost() {
 #[test]
 fn a_damaged_log_stops_the_node_with_a_line_and_nothing_is_wiped() {
     let (nodes, _) = used();
-    let db = listing(&nodes.data(0)).into_iter().find(|(path, _)| path.ends_with("raft/db")).expect("the log").0;
+    let db = listing(&nodes.data(0))
+        .into_iter()
+        .find(|(path, _)| path.ends_with("raft/db"))
+        .expect("the log")
+        .0;
     // All copies of the name in the log are damaged, so that sled's checksum or ours has to notice.
     let mut found = 0;
     for file in [&db, &db.with_file_name("journal")] {
         let mut bytes = fs::read(file).unwrap();
-        let at = bytes.windows(4).enumerate().filter(|(_, window)| window == b"kept").map(|(at, _)| at);
+        let at =
+            bytes.windows(4).enumerate().filter(|(_, window)| window == b"kept").map(|(at, _)| at);
         let at = at.collect::<Vec<_>>();
         found += at.len();
         at.into_iter().for_each(|at| bytes[at] ^= 0xff);

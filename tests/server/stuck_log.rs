@@ -11,7 +11,8 @@ fn unstarted(count: usize) -> Nodes {
 }
 
 fn is_written(nodes: &Nodes, at: usize, name: &str) -> bool {
-    let answer = http(nodes.http_port(at), "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#);
+    let answer =
+        http(nodes.http_port(at), "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#);
     answer.is_ok_and(|answer| answer.status < 300)
 }
 
@@ -36,7 +37,8 @@ fn nodes_whose_output_is_full_start_elect_a_leader_and_end() {
 fn dropped_lines_are_counted_and_reported_when_the_log_is_read_again() {
     let mut nodes = unstarted(1);
     let full = LogPipe::stuck();
-    nodes.environment = vec![("RUST_LOG", "trace".to_owned()), ("QUORATE_LOG_FORMAT", "json".to_owned())];
+    nodes.environment =
+        vec![("RUST_LOG", "trace".to_owned()), ("QUORATE_LOG_FORMAT", "json".to_owned())];
     nodes.restart_with_output(0, &|| full.stdio());
     nodes.wait_ready(0);
     // Each refused handshake is a line.
@@ -45,7 +47,8 @@ fn dropped_lines_are_counted_and_reported_when_the_log_is_read_again() {
             let _ = http(nodes.ports[0].1, "GET", "/", "");
         }
         let metrics = http(nodes.http_port(0), "GET", "/metrics", "").unwrap().body;
-        let count = metrics.lines().find_map(|line| line.strip_prefix("quorate_log_lines_dropped_total "));
+        let count =
+            metrics.lines().find_map(|line| line.strip_prefix("quorate_log_lines_dropped_total "));
         count.unwrap().parse::<f64>().unwrap() > 0.0
     });
     assert!(is_written(&nodes, 0, "x"));
@@ -56,7 +59,9 @@ fn dropped_lines_are_counted_and_reported_when_the_log_is_read_again() {
 #[test]
 fn sighup_ends_no_node_neither_one_that_waits_nor_one_without_files() {
     let mut nodes = unstarted(2);
-    let hang_up = |nodes: &Nodes| kill_process(Pid::from_raw(nodes.pid(0) as i32).unwrap(), Signal::HUP).unwrap();
+    let hang_up = |nodes: &Nodes| {
+        kill_process(Pid::from_raw(nodes.pid(0) as i32).unwrap(), Signal::HUP).unwrap()
+    };
     nodes.restart(0);
     until("it waits for its peer", || http(nodes.http_port(0), "GET", "/livez", "").is_ok());
     hang_up(&nodes);

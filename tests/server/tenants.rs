@@ -21,11 +21,20 @@ impl Tenant {
     async fn send(&self, method: &str, path: &str, body: Value) -> raw::Answer {
         let headers = [("Authorization", &*format!("Bearer {}", self.token))];
         let path = format!("{path}?timeout_ms=20000");
-        raw::send(([127, 0, 0, 1], self.port).into(), method, &path, &headers, body.to_string().as_bytes()).await
+        raw::send(
+            ([127, 0, 0, 1], self.port).into(),
+            method,
+            &path,
+            &headers,
+            body.to_string().as_bytes(),
+        )
+        .await
     }
 
     async fn create_lease(&self, mode: &str, lease: &str) -> u16 {
-        self.send("POST", &format!("/v1/{mode}/leases"), json!({"lease": lease, "ttl_ms": 600_000})).await.status
+        self.send("POST", &format!("/v1/{mode}/leases"), json!({"lease": lease, "ttl_ms": 600_000}))
+            .await
+            .status
     }
 
     /// Registers a name of 16 KB together with a new lease.
@@ -37,8 +46,16 @@ impl Tenant {
     /// Registers names of 16 KB in one batch, and returns the status.
     async fn register(&self, mode: &str, prefix: String, count: usize, lease: Option<&str>) -> u16 {
         let meta = json!({"x": "x".repeat(16_000)});
-        let command =
-            |at| json!({"register": {"name": format!("{prefix}{at}"), "owner": "o", "meta": meta, "lease": lease}});
+        let command = |at| {
+            json!({
+                "register": {
+                    "name": format!("{prefix}{at}"),
+                    "owner": "o",
+                    "meta": meta,
+                    "lease": lease,
+                },
+            })
+        };
         let commands = Vec::from_iter((0..count).map(command));
         self.send("POST", &format!("/v1/{mode}/batch"), json!({"commands": commands})).await.status
     }
@@ -48,8 +65,9 @@ impl Tenant {
     async fn leak(&self, mode: &str, lease: Option<&str>) {
         let mut count = 32;
         for round in 0..100 {
-            let batches =
-                (0..4).map(|at| self.register(mode, format!("ci/{}-{round}-{at}/", lease.is_some()), count, lease));
+            let batches = (0..4).map(|at| {
+                self.register(mode, format!("ci/{}-{round}-{at}/", lease.is_some()), count, lease)
+            });
             let statuses = join_all(batches).await;
             assert!(statuses.iter().all(|status| [200, 507].contains(status)), "{statuses:?}");
             match count {
@@ -65,8 +83,15 @@ impl Tenant {
     fn run(&self, command: &str) -> Result<String, String> {
         let mut program = Command::new(QUORATE);
         program.args(command.split(' ')).env("QUORATE_CREDENTIAL", &self.token);
-        let output = program.env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{}", self.port)).output().unwrap();
-        if output.status.success() { Ok(String::from_utf8(output.stdout).unwrap()) } else { Err(stderr(&output)) }
+        let output = program
+            .env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{}", self.port))
+            .output()
+            .unwrap();
+        if output.status.success() {
+            Ok(String::from_utf8(output.stdout).unwrap())
+        } else {
+            Err(stderr(&output))
+        }
     }
 
     fn usage(&self) -> Value {
@@ -78,13 +103,20 @@ impl Tenant {
 fn start() -> (Nodes, tempfile::TempDir, [Tenant; 3]) {
     let credentials = ["root", "ci", "shop"].map(|name| {
         let write = vec![format!("{name}/")];
-        create_credential(&Rights { name: name.parse().unwrap(), read: vec![], write, admin: name == "root" })
+        create_credential(&Rights {
+            name: name.parse().unwrap(),
+            read: vec![],
+            write,
+            admin: name == "root",
+        })
     });
     let directory = temporary();
     let file = directory.path().join("credentials");
-    fs::write(&file, credentials.each_ref().map(|credential| &*credential.line).join("\n")).unwrap();
+    fs::write(&file, credentials.each_ref().map(|credential| &*credential.line).join("\n"))
+        .unwrap();
     let nodes = Nodes::start(1, &["--memory", "192MiB", "--credentials", file.to_str().unwrap()]);
-    let tenants = credentials.map(|credential| Tenant { token: credential.token, port: nodes.http_port(0) });
+    let tenants =
+        credentials.map(|credential| Tenant { token: credential.token, port: nodes.http_port(0) });
     (nodes, directory, tenants)
 }
 
@@ -101,11 +133,17 @@ async fn m2_a_tenant_that_leaks_leaves_room_for_others_and_the_operator_finds_it
 
         let usage = &root.usage()[mode];
         assert_eq!(usage["prefixes"][0]["prefix"], "ci/");
-        assert_eq!((&usage["prefixes"][1]["prefix"], &usage["prefixes"][1]["names"]), (&json!("shop/"), &json!(15)));
+        assert_eq!(
+            (&usage["prefixes"][1]["prefix"], &usage["prefixes"][1]["names"]),
+            (&json!("shop/"), &json!(15))
+        );
         assert_eq!(usage["credentials"][0]["credential"], "ci");
-        let percent = usage["credentials"][0]["bytes"].as_u64().unwrap() * 100 / usage["limit_bytes"].as_u64().unwrap();
+        let percent = usage["credentials"][0]["bytes"].as_u64().unwrap() * 100
+            / usage["limit_bytes"].as_u64().unwrap();
         assert!((9..=10).contains(&percent), "{usage}");
-        let names_the_leak = |line: &str| line.contains(&format!("{mode} is full")) && line.contains("the prefix ci/");
+        let names_the_leak = |line: &str| {
+            line.contains(&format!("{mode} is full")) && line.contains("the prefix ci/")
+        };
         until("the log names the prefix", || nodes.log(0).lines().any(names_the_leak));
 
         // A lease that is created with a name belongs to the caller, and counts towards its share.
@@ -114,11 +152,18 @@ async fn m2_a_tenant_that_leaks_leaves_room_for_others_and_the_operator_finds_it
         let leases = ci.send("GET", &format!("/v1/{mode}/leases"), json!({})).await.json();
         assert_eq!(leases["leases"].as_array().unwrap().len(), 1, "{leases}");
         let entry = shop.acquire(mode, "shop%2Fjob").await.json();
-        let keep_alive = format!("/v1/{mode}/leases/{}/keepalive", entry["lease"].as_str().unwrap());
+        let keep_alive =
+            format!("/v1/{mode}/leases/{}/keepalive", entry["lease"].as_str().unwrap());
         assert_eq!(ci.send("POST", &keep_alive, json!({})).await.code(), "lease_foreign");
         assert_eq!(shop.send("POST", &keep_alive, json!({})).await.status, 200);
     }
-    assert!(root.usage()["connections"].as_array().unwrap().iter().any(|used| used["credential"] == "root"));
+    assert!(
+        root.usage()["connections"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|used| used["credential"] == "root")
+    );
     assert!(shop.run("usage").unwrap_err().contains("admin"));
 }
 
@@ -127,13 +172,18 @@ async fn m2_groups_are_charged_to_the_tenant_that_has_created_them() {
     let (_nodes, _directory, [root, ci, _]) = start();
     for mode in ["cp", "ap"] {
         assert_eq!(ci.create_lease(mode, "l").await, 201);
-        let joins = (0..100).map(|at| json!({"join": {"group": format!("ci/{at:0400}"), "member": "m", "lease": "l"}}));
-        let response = ci.send("POST", &format!("/v1/{mode}/batch"), json!({"commands": Vec::from_iter(joins)})).await;
+        let joins = (0..100).map(
+            |at| json!({"join": {"group": format!("ci/{at:0400}"), "member": "m", "lease": "l"}}),
+        );
+        let response = ci
+            .send("POST", &format!("/v1/{mode}/batch"), json!({"commands": Vec::from_iter(joins)}))
+            .await;
         assert_eq!(response.status, 200);
 
         let usage = &root.usage()[mode];
         for list in ["credentials", "prefixes"] {
-            let percent = usage[list][0]["bytes"].as_u64().unwrap() * 100 / usage["used_bytes"].as_u64().unwrap();
+            let percent = usage[list][0]["bytes"].as_u64().unwrap() * 100
+                / usage["used_bytes"].as_u64().unwrap();
             assert!((97..=103).contains(&percent), "{usage}");
         }
     }
@@ -145,7 +195,10 @@ async fn an_admin_revokes_all_leases_of_one_credential_page_by_page() {
     for mode in ["cp", "ap"] {
         assert_eq!(shop.create_lease(mode, "150-kept").await, 201);
         for leases in Vec::from_iter((0..300).map(|at| at.to_string())).chunks(20) {
-            assert_eq!(join_all(leases.iter().map(|lease| ci.create_lease(mode, lease))).await, [201; 20]);
+            assert_eq!(
+                join_all(leases.iter().map(|lease| ci.create_lease(mode, lease))).await,
+                [201; 20]
+            );
         }
         assert_eq!(ci.register(mode, "ci/".into(), 2, Some("7")).await, 200);
     }

@@ -30,7 +30,10 @@ async fn next_event(stream: &mut Stream) -> String {
 async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let get = |at: usize, path: &str| http(nodes.http_port(at), "GET", path, "").unwrap();
-    assert_eq!(http(nodes.http_port(1), "PUT", "/v1/ap/groups/web/members/a:80?w=3", "").unwrap().status, 201);
+    assert_eq!(
+        http(nodes.http_port(1), "PUT", "/v1/ap/groups/web/members/a:80?w=3", "").unwrap().status,
+        201
+    );
     let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, nodes.http_port(0)));
     let mut watch = Stream::open(addr, "/v1/ap/watch?name=none", &[]).await;
     // The cluster may or may not be 10 s old.
@@ -43,11 +46,20 @@ async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() 
     assert_eq!(next_event(&mut watch).await, "unsure");
     let refused = get(0, TARGETS);
     assert_eq!((refused.status, refused.header("retry-after")), (503, Some("1")), "{refused:?}");
-    assert!(refused.json()["code"] == "unsure" && refused.json()["retryable"] == true, "{refused:?}");
+    assert!(
+        refused.json()["code"] == "unsure" && refused.json()["retryable"] == true,
+        "{refused:?}"
+    );
     let anyway = format!("{TARGETS}?allow_unsure=true");
-    for (path, status) in [("/v1/ap/groups/web/members", 200), ("/v1/ap/names/none", 404), (&anyway, 200)] {
+    for (path, status) in
+        [("/v1/ap/groups/web/members", 200), ("/v1/ap/names/none", 404), (&anyway, 200)]
+    {
         let answer = get(0, path);
-        assert_eq!((answer.status, answer.header("quorate-sure")), (status, Some("false")), "{answer:?}");
+        assert_eq!(
+            (answer.status, answer.header("quorate-sure")),
+            (status, Some("false")),
+            "{answer:?}"
+        );
         assert_eq!(answer.body.contains("a:80"), status == 200, "{answer:?}");
     }
     assert_eq!(get(0, "/readyz?mode=ap").status, 200);
@@ -57,7 +69,9 @@ async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() 
         let output = run(nodes.http_port(at), &["cluster"]);
         output.status.code() == Some(code) && String::from_utf8_lossy(&output.stdout).contains(text)
     };
-    until("it says why", || cluster_says(0, 3, "ap: node 1 is unsure, with only 1 of 3 servers in reach"));
+    until("it says why", || {
+        cluster_says(0, 3, "ap: node 1 is unsure, with only 1 of 3 servers in reach")
+    });
     until("the others answer", || get(1, TARGETS).status == 200);
 
     // The others see that it is still unsure, and that is no failure.
@@ -70,6 +84,7 @@ async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() 
 
     // The same line again within a minute. The log must not end with "sure".
     nodes.cut_off(0);
-    let is_logged = |line: &&str| line.contains("this node is unsure in ap") && !line.contains("repeated");
+    let is_logged =
+        |line: &&str| line.contains("this node is unsure in ap") && !line.contains("repeated");
     until("the log says so again", || nodes.log(0).lines().filter(is_logged).count() >= 2);
 }

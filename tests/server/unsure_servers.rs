@@ -16,7 +16,10 @@ const SLEEP: [&str; 3] = ["--", "sleep", "1000"];
 
 /// Returns how many of the paths below `/v1/ap` a node shows.
 fn shown(port: u16, paths: &[&str]) -> usize {
-    paths.iter().filter(|path| http(port, "GET", &format!("/v1/ap/{path}"), "").unwrap().status == 200).count()
+    paths
+        .iter()
+        .filter(|path| http(port, "GET", &format!("/v1/ap/{path}"), "").unwrap().status == 200)
+        .count()
 }
 
 #[test]
@@ -33,7 +36,8 @@ fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
         Holding::start_at(&ports, "ap", &["register", "name", "--owner", "a", "--ttl", "10s"]),
         Holding::start_at(&ports, "ap", &[&["lock", "lock"][..], &SLEEP].concat()),
     ];
-    let paths = ["groups/web/members/run:1", "groups/web/members/join:1", "names/name", "names/lock"];
+    let paths =
+        ["groups/web/members/run:1", "groups/web/members/join:1", "names/name", "names/lock"];
     until("all are shown", || servers.iter().all(|port| shown(*port, &paths) == paths.len()));
     let watch = Holding::start_at(&ports, "ap", &["watch", "--initial"]);
     let stays = Holding::start_at(&ports[..1], "ap", &["watch", "--initial"]);
@@ -56,7 +60,10 @@ fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
     watches[0].prints("note: changes may have been missed, so the state was read again");
     let read = cli::run(servers[0], &["members", "web", "--mode", "ap"]);
     assert!(stderr(&read).contains("note: entries may be missing"), "{}", stderr(&read));
-    assert!(!stderr(&cli::run(servers[1], &["members", "web", "--mode", "ap"])).contains("may be missing"));
+    assert!(
+        !stderr(&cli::run(servers[1], &["members", "web", "--mode", "ap"]))
+            .contains("may be missing")
+    );
 
     nodes.kill(2);
     assert_eq!(http(servers[0], "DELETE", "/v1/faults", "").unwrap().status / 100, 2);
@@ -66,11 +73,17 @@ fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
     for watch in &watches {
         watch.prints("joined  web  last:1");
         let changes = watch.printed();
-        let changes = changes.lines().filter(|line| line.contains("  token ") && !line.contains("  exists  "));
+        let changes = changes
+            .lines()
+            .filter(|line| line.contains("  token ") && !line.contains("  exists  "));
         assert_eq!(changes.count(), 1, "{}", watch.printed());
     }
     for holder in &mut holders {
-        assert!(holder.is_running() && !holder.printed().contains("new lease"), "{}", holder.printed());
+        assert!(
+            holder.is_running() && !holder.printed().contains("new lease"),
+            "{}",
+            holder.printed()
+        );
     }
 }
 
@@ -81,8 +94,10 @@ fn after_a_restart_of_all_servers_commands_are_back_long_before_their_ttl_but_lo
     let watch = Holding::start_at(&[port], "ap", &["watch", "--group", "web"]);
     watch.prints("note: entries may be missing");
     let run = Holding::start_at(&[port], "ap", &[&RUN[..], &["--ttl", "5m"], &SLEEP].concat());
-    let register = Holding::start_at(&[port], "ap", &["register", "name", "--owner", "a", "--ttl", "5m"]);
-    let mut lock = Holding::start_at(&[port], "ap", &[&["lock", "lock", "--ttl", "5m"][..], &SLEEP].concat());
+    let register =
+        Holding::start_at(&[port], "ap", &["register", "name", "--owner", "a", "--ttl", "5m"]);
+    let mut lock =
+        Holding::start_at(&[port], "ap", &[&["lock", "lock", "--ttl", "5m"][..], &SLEEP].concat());
     let paths = ["groups/web/members/run:1", "names/name", "names/lock"];
     until("all are shown", || shown(port, &paths) == paths.len());
     // A change that the watch prints shows that it has the member, too.
@@ -106,7 +121,8 @@ fn after_a_restart_of_all_servers_commands_are_back_long_before_their_ttl_but_lo
     assert_eq!((shown(port, &paths[..2]), shown(port, &paths[2..])), (2, 0));
     watch.prints("left  web  dead:2");
     let printed = watch.printed();
-    let about_run = printed[before..].lines().filter(|line| line.contains("run:1")).collect::<Vec<_>>();
+    let about_run =
+        printed[before..].lines().filter(|line| line.contains("run:1")).collect::<Vec<_>>();
     assert!(matches!(about_run[..], [line] if line.contains("  updated  ")), "{printed}");
 }
 
@@ -124,7 +140,13 @@ fn commands_that_stop_just_after_a_cut_leave_nothing_on_either_side() {
         Holding::start_at(&ports, "ap", &["lease", "hold", "--ttl", "5m"]),
     ];
     let lease = format!("leases/{}", held_lease(&holders[4]));
-    let paths = ["groups/web/members/run:1", "groups/web/members/join:1", "names/name", "names/lock", &lease];
+    let paths = [
+        "groups/web/members/run:1",
+        "groups/web/members/join:1",
+        "names/name",
+        "names/lock",
+        &lease,
+    ];
     until("all are shown", || servers.iter().all(|port| shown(*port, &paths) == paths.len()));
     nodes.wait_all_sure();
 
@@ -151,20 +173,29 @@ fn lock_and_lease_hold_revoke_a_lease_that_they_have_lost() {
     let port = nodes.http_port(0);
     let network = Network::to(&[nodes.http_port(0)]);
     let flags = ["--ttl", "4s", "--timeout-ms", "20000"];
-    let mut lock = Holding::start_at(&network.ports, "ap", &[&["lock", "lock"][..], &flags, &SLEEP].concat());
-    let mut hold = Holding::start_at(&network.ports, "ap", &[&["lease", "hold"][..], &flags].concat());
+    let mut lock =
+        Holding::start_at(&network.ports, "ap", &[&["lock", "lock"][..], &flags, &SLEEP].concat());
+    let mut hold =
+        Holding::start_at(&network.ports, "ap", &[&["lease", "hold"][..], &flags].concat());
     until("the name is held", || shown(port, &["names/lock"]) == 1);
-    let of_lock = http(port, "GET", "/v1/ap/names/lock", "").unwrap().json()["lease"].as_str().unwrap().to_owned();
+    let of_lock = http(port, "GET", "/v1/ap/names/lock", "").unwrap().json()["lease"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let leases = [of_lock, held_lease(&hold)];
     // The server keeps the leases that the commands give up.
     let kept_alive = || {
-        let keep = |lease: &&String| http(port, "POST", &format!("/v1/ap/leases/{lease}/keepalive"), "").unwrap();
+        let keep = |lease: &&String| {
+            http(port, "POST", &format!("/v1/ap/leases/{lease}/keepalive"), "").unwrap()
+        };
         leases.iter().filter(|lease| keep(lease).status == 200).count()
     };
     network.set_cut(true);
     until("both have lost their leases", || {
         assert_eq!(kept_alive(), 2);
-        [&lock, &hold].iter().all(|command| command.printed().contains("could not be kept alive in time"))
+        [&lock, &hold]
+            .iter()
+            .all(|command| command.printed().contains("could not be kept alive in time"))
     });
     network.set_cut(false);
     until("the leases are revoked", || kept_alive() == 0);

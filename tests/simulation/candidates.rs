@@ -61,10 +61,14 @@ impl Candidates {
             simulation.always(move || match believers(&holdings)[..] {
                 [] => Ok(()),
                 [(number, token)] => match last.replace(token) {
-                    Some(last) if last > token => Err(format!("client {number} holds token {token}, after {last}")),
+                    Some(last) if last > token => {
+                        Err(format!("client {number} holds token {token}, after {last}"))
+                    }
                     Some(_) | None => Ok(()),
                 },
-                ref several => Err(format!("several clients are certain that they hold the name: {several:?}")),
+                ref several => {
+                    Err(format!("several clients are certain that they hold the name: {several:?}"))
+                }
             });
         }
         Self { machines, holdings, faults }
@@ -83,7 +87,10 @@ impl Candidates {
             if holders.len() == 1 {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "long after the last fault, these clients hold the name: {holders:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "long after the last fault, these clients hold the name: {holders:?}"
+            );
             sleep(POLL_PERIOD).await;
         }
     }
@@ -91,11 +98,21 @@ impl Candidates {
 
 /// Returns the candidates that would act now if they were asked, also those that are paused.
 fn believers(holdings: &Holdings) -> Vec<(usize, Token)> {
-    lock(holdings).iter().filter(|(_, held)| held.is_held()).map(|(number, held)| (*number, held.token())).collect()
+    lock(holdings)
+        .iter()
+        .filter(|(_, held)| held.is_held())
+        .map(|(number, held)| (*number, held.token()))
+        .collect()
 }
 
 /// Holds the name again and again, each time for a few seconds.
-async fn hold(client: Client, number: usize, holdings: Holdings, machine: Machine, mut random: Random) -> String {
+async fn hold(
+    client: Client,
+    number: usize,
+    holdings: Holdings,
+    machine: Machine,
+    mut random: Random,
+) -> String {
     let election = Election::new(&client, "the-job", format!("client-{number}")).unwrap().ttl(TTL);
     loop {
         let held = Arc::new(election.campaign().await.expect("waiting always helps here"));
@@ -123,7 +140,9 @@ pub async fn disturb(cluster: impl Deref<Target = Cluster>, machine: Machine, mu
         }
         match random.random() {
             true => machine.set_paused(true),
-            false => set_links(&cluster, &machine, LinkState { is_cut: true, ..LinkState::default() }),
+            false => {
+                set_links(&cluster, &machine, LinkState { is_cut: true, ..LinkState::default() })
+            }
         }
         sleep(TTL.mul_f64(random.random_range(0.1..2.0))).await;
         machine.set_paused(false);
@@ -137,5 +156,7 @@ pub fn set_links(cluster: &Cluster, machine: &Machine, state: LinkState) {
     let own = machine.ip();
     let outgoing = LinkState { delay_ms: 0, ..state };
     let servers = cluster.nodes.values().map(|node| node.machine.ip());
-    cluster.simulation.set_links(servers.flat_map(|server| [((own, server), outgoing), ((server, own), state)]));
+    cluster
+        .simulation
+        .set_links(servers.flat_map(|server| [((own, server), outgoing), ((server, own), state)]));
 }

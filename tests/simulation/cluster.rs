@@ -58,10 +58,17 @@ struct Flags {
 }
 
 impl Node {
-    fn new(simulation: &Simulation, test: &Process, id: NodeId, safety: &Arc<Mutex<RaftSafety>>) -> Self {
+    fn new(
+        simulation: &Simulation,
+        test: &Process,
+        id: NodeId,
+        safety: &Arc<Mutex<RaftSafety>>,
+    ) -> Self {
         let machine = simulation.add_machine(&format!("node {id}"));
         let access = Access::in_world(Some(test.client_world()));
-        let caller = Arc::new(Caller::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap());
+        let caller = Arc::new(
+            Caller::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap(),
+        );
         let state = Arc::new(Mutex::new(NodeState { member: id, ..NodeState::default() }));
         let node = Self { machine: machine.clone(), caller, state: state.clone() };
         let safety = safety.clone();
@@ -121,7 +128,11 @@ impl Node {
 }
 
 fn insight(machine: &Machine, state: &Mutex<NodeState>) -> Option<RaftInsight> {
-    lock(state).running.upgrade().filter(|_| machine.is_alive()).and_then(|node| node.raft_insight())
+    lock(state)
+        .running
+        .upgrade()
+        .filter(|_| machine.is_alive())
+        .and_then(|node| node.raft_insight())
 }
 
 impl Cluster {
@@ -134,9 +145,21 @@ impl Cluster {
     ) -> Self {
         let safety = Arc::default();
         let founders = count as NodeId;
-        let nodes = (1..=founders).map(|id| (id, Node::new(simulation, test, id, &safety))).collect::<BTreeMap<_, _>>();
-        let client = client_of(&nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(), test);
-        Self { simulation: simulation.clone(), nodes, client, configure: Arc::new(configure), founders, safety }
+        let nodes = (1..=founders)
+            .map(|id| (id, Node::new(simulation, test, id, &safety)))
+            .collect::<BTreeMap<_, _>>();
+        let client = client_of(
+            &nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(),
+            test,
+        );
+        Self {
+            simulation: simulation.clone(),
+            nodes,
+            client,
+            configure: Arc::new(configure),
+            founders,
+            safety,
+        }
     }
 
     /// Starts one more node, which joins through the others. Returns its number, which is also its
@@ -152,9 +175,16 @@ impl Cluster {
     pub async fn start_all(&self) -> anyhow::Result<()> {
         self.nodes.keys().for_each(|id| self.start(*id));
         for (id, node) in &self.nodes {
-            node.wait_until_ready(None).await.with_context(|| format!("node {id} does not serve"))?;
-            let status = || async { node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await };
-            while !status().await.is_ok_and(|status| status.nodes.iter().all(|node| node.sure == Some(true))) {
+            node.wait_until_ready(None)
+                .await
+                .with_context(|| format!("node {id} does not serve"))?;
+            let status = || async {
+                node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await
+            };
+            while !status()
+                .await
+                .is_ok_and(|status| status.nodes.iter().all(|node| node.sure == Some(true)))
+            {
                 sleep(20 * POLL_PERIOD).await;
             }
         }
@@ -173,12 +203,18 @@ impl Cluster {
     /// Like `start`, with other settings for this one start.
     pub fn start_with(&self, id: NodeId, configure: impl FnOnce(&mut Config)) {
         let node = &self.nodes[&id];
-        let seeds = self.nodes.range(..=self.founders).map(|(_, node)| node.peer_address().to_string());
+        let seeds =
+            self.nodes.range(..=self.founders).map(|(_, node)| node.peer_address().to_string());
         let seeds = seeds.collect::<Vec<_>>().join(",");
         let ip = node.machine.ip();
         let peer = node.peer_address();
-        let flags = format!("node --name=node-{id} --http={ip}:7401 --peer={peer} --data=/data --seeds={seeds}");
-        let flags = format!("{flags} --bootstrap-expect={} --found-after-ms=0 --memory=1GiB", self.founders);
+        let flags = format!(
+            "node --name=node-{id} --http={ip}:7401 --peer={peer} --data=/data --seeds={seeds}"
+        );
+        let flags = format!(
+            "{flags} --bootstrap-expect={} --found-after-ms=0 --memory=1GiB",
+            self.founders
+        );
         let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
         (self.configure)(&mut config);
         configure(&mut config);
@@ -205,7 +241,8 @@ impl Cluster {
     /// Breaks exactly these links between nodes, and repairs all others.
     pub fn set_links(&self, links: &BrokenLinks) {
         self.simulation.note(&format!("LINKS are {links:?}"));
-        let pairs = self.nodes.keys().flat_map(|from| self.nodes.keys().map(move |to| (*from, *to)));
+        let pairs =
+            self.nodes.keys().flat_map(|from| self.nodes.keys().map(move |to| (*from, *to)));
         self.simulation.set_links(pairs.map(|pair| {
             let state = LinkState {
                 is_cut: links.cut.contains(&pair),
@@ -255,10 +292,18 @@ pub fn client_of(urls: &[String], process: &Process) -> Client {
 }
 
 /// Runs a node as `quorate serve` does. Returns the line with which it ends.
-async fn serve(config: Config, process: &Process, state: &Mutex<NodeState>) -> anyhow::Result<String> {
+async fn serve(
+    config: Config,
+    process: &Process,
+    state: &Mutex<NodeState>,
+) -> anyhow::Result<String> {
     let terminate = lock(state).terminate.clone();
     let node = Arc::new(RunningNode::start(config, process.world()).await?);
-    *lock(state) = NodeState { member: node.id(), running: Arc::downgrade(&node), terminate: terminate.clone() };
+    *lock(state) = NodeState {
+        member: node.id(),
+        running: Arc::downgrade(&node),
+        terminate: terminate.clone(),
+    };
     let why = tokio::select! {
         () = terminate.notified() => "terminated".to_owned(),
         why = node.removed() => why,

@@ -41,7 +41,8 @@ pub struct Failover {
 
 impl Failover {
     pub fn draw(random: &mut Random) -> Self {
-        let fault = *[LeaderFault::Kill, LeaderFault::Pause, LeaderFault::HangDisk].choose(random).unwrap();
+        let fault =
+            *[LeaderFault::Kill, LeaderFault::Pause, LeaderFault::HangDisk].choose(random).unwrap();
         let delays = [0..=0, 400..=500, 0..=600].choose(random).unwrap().clone();
         Self { fault, sync_delays_ms: std::array::from_fn(|_| random.random_range(delays.clone())) }
     }
@@ -56,9 +57,11 @@ impl Failover {
             }
             leadership(cluster).await
         };
-        let (leader, term) = timeout(LONG_TIMEOUT, prepare).await.context("no progress: before the failover")?;
+        let (leader, term) =
+            timeout(LONG_TIMEOUT, prepare).await.context("no progress: before the failover")?;
         cluster.simulation.note(&format!("THE LEADER FAILS: {self:?}"));
-        let followers = cluster.nodes.keys().copied().filter(|id| *id != leader).collect::<Vec<_>>();
+        let followers =
+            cluster.nodes.keys().copied().filter(|id| *id != leader).collect::<Vec<_>>();
         let mut slowest_ms = 0;
         for (id, delay_ms) in followers.iter().zip(self.sync_delays_ms) {
             cluster.nodes[id].machine.change_disk(|disk| disk.sync_delay_ms = delay_ms);
@@ -79,16 +82,26 @@ impl Failover {
 /// Returns the leader and its term, once there is one.
 async fn leadership(cluster: &Cluster) -> (NodeId, u64) {
     loop {
-        if let Some(found) = cluster.leader().and_then(|id| Some((id, cluster.nodes[&id].insight()?.leads?))) {
+        if let Some(found) =
+            cluster.leader().and_then(|id| Some((id, cluster.nodes[&id].insight()?.leads?)))
+        {
             return found;
         }
         sleep(POLL_PERIOD).await;
     }
 }
 
-async fn serves_within(bound: Duration, cluster: &Cluster, id: NodeId, lease: &LeaseId) -> anyhow::Result<()> {
+async fn serves_within(
+    bound: Duration,
+    cluster: &Cluster,
+    id: NodeId,
+    lease: &LeaseId,
+) -> anyhow::Result<()> {
     let new: LeaseId = format!("after-failover-{id}").parse()?;
-    match tokio::join!(timeout(bound, write(cluster, id, &new)), timeout(bound, keep_alive(cluster, id, lease))) {
+    match tokio::join!(
+        timeout(bound, write(cluster, id, &new)),
+        timeout(bound, keep_alive(cluster, id, lease))
+    ) {
         (Ok(()), Ok(())) => Ok(()),
         (Err(_), _) => bail!("no progress: no write has succeeded at node {id} in {bound:?}"),
         (_, Err(_)) => bail!("no progress: no keep-alive has succeeded at node {id} in {bound:?}"),
@@ -97,9 +110,11 @@ async fn serves_within(bound: Duration, cluster: &Cluster, id: NodeId, lease: &L
 
 /// Creates a lease, and tries again after each failure.
 async fn write(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
-    let action = Action::CreateLease { lease: Some(lease.clone()), ttl_ms: TTL_MS, credential: None };
+    let action =
+        Action::CreateLease { lease: Some(lease.clone()), ttl_ms: TTL_MS, credential: None };
     let options = CallOptions::with_timeout(LONG_TIMEOUT);
-    while cluster.nodes[&id].caller.call(Call::execute(Mode::Cp, &action), &options).await.is_err() {
+    while cluster.nodes[&id].caller.call(Call::execute(Mode::Cp, &action), &options).await.is_err()
+    {
         sleep(POLL_PERIOD).await;
     }
 }
@@ -108,7 +123,10 @@ async fn write(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
 async fn keep_alive(cluster: &Cluster, id: NodeId, lease: &LeaseId) {
     let caller = &cluster.nodes[&id].caller;
     let options = CallOptions::with_timeout(LONG_TIMEOUT);
-    while !matches!(caller.call(Call::keep_alive(Mode::Cp, lease, &[], &[]), &options).await, Ok(Ok(_))) {
+    while !matches!(
+        caller.call(Call::keep_alive(Mode::Cp, lease, &[], &[]), &options).await,
+        Ok(Ok(_))
+    ) {
         sleep(POLL_PERIOD).await;
     }
 }

@@ -49,7 +49,10 @@ enum ScriptName {
 
 /// Makes a test of each line: the flaw, its trial, and words of the failure that convicts it.
 macro_rules! flaws {
-    ($($(#[$attribute:meta])* $test:ident: $flaw:literal, $trial:expr, $conviction:literal;)*) => {$(
+    ($(
+        $(#[$attribute:meta])*
+        $test:ident: $flaw:literal, $trial:expr, $conviction:literal;
+    )*) => {$(
         #[test]
         $(#[$attribute])*
         fn $test() {
@@ -59,39 +62,51 @@ macro_rules! flaws {
 }
 
 flaws! {
-    a_leader_that_stays_with_a_hanging_disk_is_found: "never-resign", Failing(LeaderFault::HangDisk, 0), "no write";
-    elections_that_outrun_slow_disks_are_found: "fixed-election-time", Failing(LeaderFault::Kill, 450), "no write";
+    a_leader_that_stays_with_a_hanging_disk_is_found:
+        "never-resign", Failing(LeaderFault::HangDisk, 0), "no write";
+    elections_that_outrun_slow_disks_are_found:
+        "fixed-election-time", Failing(LeaderFault::Kill, 450), "no write";
     a_keep_alive_that_waits_for_a_frozen_leader_is_found:
         "wait-for-old-leader", Failing(LeaderFault::Pause, 0), "no keep-alive";
     a_voter_that_stands_against_its_candidate_is_found:
         "forget-unsaved-vote", Script(ScriptName::ElectionWithUnevenDisks), "terms";
-    two_owners_after_a_heal_are_found: "doubt-absent-home", Script(ScriptName::HealWithoutHome), "both owners";
+    two_owners_after_a_heal_are_found:
+        "doubt-absent-home", Script(ScriptName::HealWithoutHome), "both owners";
     a_bootstrap_with_too_few_nodes_is_found: "bootstrap-any-number", Lifecycle, "two clusters";
     #[ignore = "long: few seeds have overlapping DNS results at the right time"]
     a_bootstrap_without_commitments_is_found: "bootstrap-uncommitted", Lifecycle, "two clusters";
     local_reads_are_found: "local-reads", Referee(Mode::Cp, "halves"), "linearizable-names";
-    early_acknowledgements_are_found: "ack-early", Referee(Mode::Cp, "isolate-leader"), "linearizable-names";
+    early_acknowledgements_are_found:
+        "ack-early", Referee(Mode::Cp, "isolate-leader"), "linearizable-names";
     lost_syncs_are_found: "lost-fsync", Referee(Mode::Cp, "power-cut"), "is damaged";
     a_log_that_has_silently_lost_entries_is_found:
         "lost-fsync", Script(ScriptName::PowerFailureAfterOneWrite), "its log ends at";
     early_expiry_is_found: "early-expiry", Referee(Mode::Cp, "none"), "no-early-expiry";
     late_expiry_is_found: "late-expiry", Referee(Mode::Cp, "none"), "no-late-expiry";
-    leases_by_the_wall_clock_are_found: "wall-clock-leases", Referee(Mode::Cp, "skew"), "no-early-expiry";
+    leases_by_the_wall_clock_are_found:
+        "wall-clock-leases", Referee(Mode::Cp, "skew"), "no-early-expiry";
     keep_alives_without_a_majority_are_found:
         "keep-alive-without-round", Referee(Mode::Cp, "isolate-leader"), "no-early-expiry";
     one_token_for_all_is_found: "no-fencing", Referee(Mode::Cp, "none"), "tokens-rise";
-    a_member_that_is_listed_twice_is_found: "duplicate-member", Referee(Mode::Cp, "none"), "no-member-twice";
+    a_member_that_is_listed_twice_is_found:
+        "duplicate-member", Referee(Mode::Cp, "none"), "no-member-twice";
     a_gap_in_a_watch_of_cp_is_found: "drop-on-resume", Referee(Mode::Cp, "none"), "watch-exact";
     a_gap_in_a_watch_of_ap_is_found: "drop-on-resume", Referee(Mode::Ap, "none"), "watch-view";
     conflicts_that_stay_are_found: "never-resolve", Referee(Mode::Ap, "halves"), "agreement";
-    forgotten_removals_are_found: "forget-context", Referee(Mode::Ap, "halves"), "nothing-resurrected";
-    remote_owners_that_always_win_are_found: "remote-wins", Referee(Mode::Ap, "halves"), "one-record-per-loser";
-    conflicts_without_a_record_are_found: "forget-records", Referee(Mode::Ap, "halves"), "one-record-per-loser";
-    losers_that_are_not_notified_are_found: "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
+    forgotten_removals_are_found:
+        "forget-context", Referee(Mode::Ap, "halves"), "nothing-resurrected";
+    remote_owners_that_always_win_are_found:
+        "remote-wins", Referee(Mode::Ap, "halves"), "one-record-per-loser";
+    conflicts_without_a_record_are_found:
+        "forget-records", Referee(Mode::Ap, "halves"), "one-record-per-loser";
+    losers_that_are_not_notified_are_found:
+        "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
     #[ignore = "long: many seeds with outages"]
-    leases_that_expire_during_an_outage_are_found: "expire-during-outage", Outages, "a live lease of cp";
+    leases_that_expire_during_an_outage_are_found:
+        "expire-during-outage", Outages, "a live lease of cp";
     #[ignore = "long: many seeds with outages"]
-    a_leader_that_blocks_a_lagging_follower_is_found: "resign-only-after-commit", Outages, "no progress";
+    a_leader_that_blocks_a_lagging_follower_is_found:
+        "resign-only-after-commit", Outages, "no progress";
     #[ignore = "long: many seeds with outages"]
     an_unlimited_backlog_is_found: "unlimited-backlog", Outages, "above its memory budget";
     #[ignore = "long: many seeds with outages"]
@@ -99,7 +114,8 @@ flaws! {
     #[ignore = "long: many seeds with outages"]
     a_node_that_is_sure_too_early_is_found: "sure-with-majority", Outages, "sure too early";
     #[ignore = "long: many seeds with outages"]
-    entries_that_are_collected_too_early_are_found: "collect-at-once", Outages, "a live lease of ap";
+    entries_that_are_collected_too_early_are_found:
+        "collect-at-once", Outages, "a live lease of ap";
 }
 
 fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
@@ -112,8 +128,15 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
     for seed in 1..=seeds {
         let failures = trial.failures(seed, vec![flaw]);
         if let Some(failure) = failures.iter().find(|failure| failure.contains(conviction)) {
-            println!("{flaw}: seed {seed}, after {:.1} s: {failure}", began.elapsed().as_secs_f64());
-            return assert_eq!(trial.failures(seed, Vec::new()), [""; 0], "seed {seed} fails without the flaw too");
+            println!(
+                "{flaw}: seed {seed}, after {:.1} s: {failure}",
+                began.elapsed().as_secs_f64()
+            );
+            return assert_eq!(
+                trial.failures(seed, Vec::new()),
+                [""; 0],
+                "seed {seed} fails without the flaw too"
+            );
         }
         println!("{flaw}: seed {seed} finds only {failures:?}");
     }
@@ -123,13 +146,16 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
 impl Trial {
     /// Returns all that goes wrong in the run of one seed.
     fn failures(self, seed: u64, flaws: Vec<&'static str>) -> Vec<String> {
-        let (mode, faults) = if let Referee(mode, faults) = self { (mode, faults) } else { (Mode::Cp, "none") };
-        let nodes =
-            if matches!(self, Script(ScriptName::ElectionWithUnevenDisks | ScriptName::PowerFailureAfterOneWrite)) {
-                5
-            } else {
-                3
-            };
+        let (mode, faults) =
+            if let Referee(mode, faults) = self { (mode, faults) } else { (Mode::Cp, "none") };
+        let nodes = if matches!(
+            self,
+            Script(ScriptName::ElectionWithUnevenDisks | ScriptName::PowerFailureAfterOneWrite)
+        ) {
+            5
+        } else {
+            3
+        };
         let scenario = Scenario {
             mode,
             plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
@@ -158,7 +184,9 @@ impl Trial {
                 play(&drawn, async |cluster| outages.check(cluster, drawn.memory).await)
             }
             Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &scenario.flaws).result.err()),
-            Script(ScriptName::ElectionWithUnevenDisks) => play(&scenario, election_with_uneven_disks),
+            Script(ScriptName::ElectionWithUnevenDisks) => {
+                play(&scenario, election_with_uneven_disks)
+            }
             Script(ScriptName::HealWithoutHome) => play(&scenario, heal_without_home),
             Script(ScriptName::PowerFailureAfterOneWrite) => {
                 play(&Scenario { thresholds: None, ..scenario }, power_failure_after_one_write)
@@ -169,12 +197,18 @@ impl Trial {
 
 fn all_failures(run: Run) -> Vec<String> {
     let Some(judged) = run.judged else { return Vec::from_iter(run.failure) };
-    let broken = judged.findings[0].promises.iter().filter(|it| it.promised && it.verdict == Verdict::Violated);
+    let broken = judged.findings[0]
+        .promises
+        .iter()
+        .filter(|it| it.promised && it.verdict == Verdict::Violated);
     broken.map(|promise| promise.id.to_string()).collect()
 }
 
 /// Plays a script on the cluster of a scenario, without the referee. Returns its failure.
-fn play(scenario: &Scenario, script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::Result<()>) -> Vec<String> {
+fn play(
+    scenario: &Scenario,
+    script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::Result<()>,
+) -> Vec<String> {
     let ending = simulate(scenario.seed, async |simulation, test| {
         script(&SimulatedSystem::new(&simulation, &test, scenario).await?.cluster).await
     });
@@ -183,7 +217,9 @@ fn play(scenario: &Scenario, script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::
 
 /// The first candidate has a fast disk. The turns of the others come while they write their votes.
 async fn election_with_uneven_disks(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
-    let terms = Failover { fault: LeaderFault::Kill, sync_delays_ms: [0, 200, 600, 600] }.check(cluster).await?;
+    let terms = Failover { fault: LeaderFault::Kill, sync_delays_ms: [0, 200, 600, 600] }
+        .check(cluster)
+        .await?;
     ensure!(terms == 1, "one election took {terms} terms");
     Ok(())
 }
@@ -256,8 +292,16 @@ impl<'a> Claimant<'a> {
         let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
         caller.call(Call::execute(Mode::Ap, &create), &options).await?;
         caller.call(Call::keep_alive(Mode::Ap, &self.lease, &[], &[]), &options).await?.ok();
-        let register = Action::Register { name, owner, meta: Meta::empty(), lease, condition: Condition::Free };
-        if let Outcome::Granted { entry, .. } = caller.call(Call::execute(Mode::Ap, &register), &options).await?.value {
+        let register = Action::Register {
+            name,
+            owner,
+            meta: Meta::empty(),
+            lease,
+            condition: Condition::Free,
+        };
+        if let Outcome::Granted { entry, .. } =
+            caller.call(Call::execute(Mode::Ap, &register), &options).await?.value
+        {
             self.token = Some(entry.token);
         }
         Ok(())
@@ -267,8 +311,12 @@ impl<'a> Claimant<'a> {
     async fn holds(&self) -> anyhow::Result<bool> {
         sleep(KEEP_ALIVE_PERIOD).await;
         let keep_alive = Call::keep_alive(Mode::Ap, &self.lease, self.token.as_slice(), &[]);
-        let reply =
-            self.cluster.nodes[&self.node].caller.call(keep_alive, &CallOptions::with_timeout(CALL_TIMEOUT)).await?;
-        Ok(reply.is_ok_and(|kept| kept.lost.is_empty() && kept.ended.is_empty() && kept.unconfirmed.is_empty()))
+        let reply = self.cluster.nodes[&self.node]
+            .caller
+            .call(keep_alive, &CallOptions::with_timeout(CALL_TIMEOUT))
+            .await?;
+        Ok(reply.is_ok_and(|kept| {
+            kept.lost.is_empty() && kept.ended.is_empty() && kept.unconfirmed.is_empty()
+        }))
     }
 }

@@ -32,7 +32,8 @@ pub async fn check(cluster: &Cluster, table_bytes: usize) -> anyhow::Result<()> 
             }
         };
         for mode in Mode::ALL {
-            try_join_all((0..WRITERS).map(|writer| leak(caller, mode, writer, table_bytes))).await?;
+            try_join_all((0..WRITERS).map(|writer| leak(caller, mode, writer, table_bytes)))
+                .await?;
             for version in ["old", "new"] {
                 deploy(caller, mode, version).await?;
             }
@@ -49,7 +50,10 @@ fn meta(len: usize) -> Meta {
 /// Repeats a command until it is decided. Returns none if the registry has no room for it.
 async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome> {
     loop {
-        match caller.call(Call::execute(mode, action), &CallOptions::with_timeout(CALL_TIMEOUT)).await {
+        match caller
+            .call(Call::execute(mode, action), &CallOptions::with_timeout(CALL_TIMEOUT))
+            .await
+        {
             Ok(reply) => return Some(reply.value),
             Err(CommandError::NotApplied(Cause::Server(FailureReason::Full))) => return None,
             Err(_) => sleep(POLL_PERIOD).await,
@@ -58,9 +62,19 @@ async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome
 }
 
 /// Registers names without a lease until one is rejected.
-async fn leak(caller: &Caller, mode: Mode, writer: usize, table_bytes: usize) -> anyhow::Result<()> {
+async fn leak(
+    caller: &Caller,
+    mode: Mode,
+    writer: usize,
+    table_bytes: usize,
+) -> anyhow::Result<()> {
     for at in 0..table_bytes / META_LEN {
-        let action = Action::register(format!("leak/{writer}/{at}").parse()?, "leak".parse()?, meta(META_LEN), None);
+        let action = Action::register(
+            format!("leak/{writer}/{at}").parse()?,
+            "leak".parse()?,
+            meta(META_LEN),
+            None,
+        );
         if execute(caller, mode, &action).await.is_none() {
             return Ok(());
         }
@@ -73,20 +87,32 @@ async fn deploy(caller: &Caller, mode: Mode, version: &str) -> anyhow::Result<()
     let id: LeaseId = format!("deploy-{version}").parse()?;
     let lease = Some(id.clone());
     let mut actions = vec![
-        Action::CreateLease { lease: lease.clone(), ttl_ms: TIMEOUT.as_millis() as u64, credential: None },
+        Action::CreateLease {
+            lease: lease.clone(),
+            ttl_ms: TIMEOUT.as_millis() as u64,
+            credential: None,
+        },
         Action::register("deploy/lock".parse()?, version.parse()?, Meta::empty(), lease.clone()),
     ];
     for instance in 0..INSTANCES {
         let member = format!("{version}-{instance}").parse()?;
         let meta = meta(INSTANCE_META_LEN);
-        actions.push(Action::Join { group: "deploy/web".parse()?, member, meta, lease: lease.clone() });
+        actions.push(Action::Join {
+            group: "deploy/web".parse()?,
+            member,
+            meta,
+            lease: lease.clone(),
+        });
     }
     actions.push(Action::RevokeLease { lease: id, by: None });
 
     for (step, action) in actions.iter().enumerate() {
         let outcome = execute(caller, mode, action).await;
         let is_done = !matches!(outcome, None | Some(Outcome::Refused(_)));
-        ensure!(is_done, "a full registry stops a deploy: step {step} in {mode} has the outcome {outcome:?}");
+        ensure!(
+            is_done,
+            "a full registry stops a deploy: step {step} in {mode} has the outcome {outcome:?}"
+        );
     }
     Ok(())
 }

@@ -60,14 +60,20 @@ fn seeds_start_and_replace_machines_and_keep_one_cluster() {
         failed.push(seed);
     }
     println!("{runs} seeds of starts and replacements");
-    assert!(runs > 0 && failed.is_empty(), "repeat one with QUORATE_SEEDS=1 and QUORATE_FIRST_SEED: {failed:?}");
+    assert!(
+        runs > 0 && failed.is_empty(),
+        "repeat one with QUORATE_SEEDS=1 and QUORATE_FIRST_SEED: {failed:?}"
+    );
 }
 
 /// Runs one seed, with these values of `--flaw`.
 pub fn run(seed: u64, flaws: &[&str]) -> Ending<()> {
-    let flaws = flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect::<Vec<_>>();
+    let flaws =
+        flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect::<Vec<_>>();
     simulate(seed, async |simulation, test| {
-        let nodes = Nodes::unstarted(&simulation, &test, MACHINES, move |config| config.flaws = flaws.clone());
+        let nodes = Nodes::unstarted(&simulation, &test, MACHINES, move |config| {
+            config.flaws = flaws.clone()
+        });
         nodes.disable_raft_checks();
         let mut random = simulation.fork();
         simulation.set_latency(random.random_range(1..=20));
@@ -99,8 +105,15 @@ pub fn run(seed: u64, flaws: &[&str]) -> Ending<()> {
 /// Registers new names at one machine, and fails if there is evidence of a second cluster.
 async fn observe(nodes: Arc<Nodes>, id: NodeId, observations: Arc<Mutex<Observations>>) {
     let request = async |method: &'static str, path: String, body: &'static str| {
-        let response = tokio::time::timeout(Duration::from_secs(1), nodes.try_call(id, method, &path, body)).await;
-        response.ok()?.filter(|response| response.status < 300)?.body.parse::<serde_json::Value>().ok()
+        let response =
+            tokio::time::timeout(Duration::from_secs(1), nodes.try_call(id, method, &path, body))
+                .await;
+        response
+            .ok()?
+            .filter(|response| response.status < 300)?
+            .body
+            .parse::<serde_json::Value>()
+            .ok()
     };
     for attempt in 0.. {
         sleep(Duration::from_millis(500)).await;
@@ -113,7 +126,9 @@ async fn observe(nodes: Arc<Nodes>, id: NodeId, observations: Arc<Mutex<Observat
             clusters.insert(status["cluster"].to_string());
             assert!(clusters.len() == 1, "two clusters have served: {clusters:?}");
         }
-        if let Some(other) = grant.and_then(|grant| grants.insert(grant["token"].to_string(), path.clone())) {
+        if let Some(other) =
+            grant.and_then(|grant| grants.insert(grant["token"].to_string(), path.clone()))
+        {
             panic!("two clusters have served: {other} and {path} have the same fencing token");
         }
     }
@@ -132,7 +147,10 @@ impl Operator {
             config.name = Some(format!("node-{name}"));
             config.seeds = match self.uses_dns {
                 true => vec!["registry:7501".to_owned()],
-                false => seeds.iter().map(|seed| self.nodes.nodes[seed].peer_address().to_string()).collect(),
+                false => seeds
+                    .iter()
+                    .map(|seed| self.nodes.nodes[seed].peer_address().to_string())
+                    .collect(),
             };
             config.bootstrap_expect = self.uses_dns.then_some(EXPECTED);
             config.found_after = Duration::from_secs(2);
@@ -186,8 +204,13 @@ impl Operator {
                 8..11 => self.change_dns(id),
                 11 => {
                     let side = self.draw_servers(2);
-                    let pairs = self.servers.iter().flat_map(|one| self.servers.iter().map(|other| (*one, *other)));
-                    let cut = pairs.filter(|(one, other)| side.contains(one) != side.contains(other)).collect();
+                    let pairs = self
+                        .servers
+                        .iter()
+                        .flat_map(|one| self.servers.iter().map(|other| (*one, *other)));
+                    let cut = pairs
+                        .filter(|(one, other)| side.contains(one) != side.contains(other))
+                        .collect();
                     self.nodes.set_links(&BrokenLinks { cut, ..BrokenLinks::default() });
                 }
                 12 => self.nodes.machine(id).cut_power(),
@@ -206,7 +229,10 @@ impl Operator {
         let machine = self.nodes.machine(id);
         machine.is_alive()
             && self.nodes.try_call(id, "GET", "/livez", "").await.is_some()
-            && serde_json::from_slice::<serde_json::Value>(&machine.read_file("/data/identity.json")).unwrap()["node"]
+            && serde_json::from_slice::<serde_json::Value>(
+                &machine.read_file("/data/identity.json"),
+            )
+            .unwrap()["node"]
                 == 0
     }
 
@@ -223,7 +249,9 @@ impl Operator {
 
     fn set_dns(&self, machines: &[NodeId], listed: &[NodeId]) {
         for machine in machines {
-            self.nodes.machine(*machine).set_dns(listed.iter().map(|id| self.nodes.machine(*id).ip()).collect());
+            self.nodes
+                .machine(*machine)
+                .set_dns(listed.iter().map(|id| self.nodes.machine(*id).ip()).collect());
         }
     }
 
@@ -289,12 +317,17 @@ impl Operator {
     async fn wait_until_all_are_ready(&self) {
         for id in &self.servers {
             until(&format!("machine {id} is ready"), async || {
-                let Some(response) = self.nodes.try_call(*id, "GET", "/readyz", "").await else { return false };
+                let Some(response) = self.nodes.try_call(*id, "GET", "/readyz", "").await else {
+                    return false;
+                };
                 let advice = response.body.split_once("run `quorate cluster remove ");
                 let dead = advice.and_then(|(_, rest)| rest.split('`').next()?.parse().ok());
-                let is_gone = |dead: &NodeId| self.servers.iter().all(|id| self.nodes.nodes[id].member() != *dead);
+                let is_gone = |dead: &NodeId| {
+                    self.servers.iter().all(|id| self.nodes.nodes[id].member() != *dead)
+                };
                 if let Some(dead) = dead.filter(is_gone).filter(|_| !self.removes_dead_voters) {
-                    let client = self.nodes.client_of(&[self.nodes.url(*id)], quorate_api::Mode::Cp);
+                    let client =
+                        self.nodes.client_of(&[self.nodes.url(*id)], quorate_api::Mode::Cp);
                     let _ = client.call(Call::remove_node(dead)).await;
                 }
                 response.status == 200
@@ -307,7 +340,8 @@ impl Operator {
     async fn check_grants(&self) {
         let paths = lock(&self.observations).grants.values().cloned().collect::<Vec<_>>();
         assert!(!paths.is_empty(), "no machine has served");
-        let listed = self.nodes.surely(self.servers[0], "GET", "/v1/cp/names?limit=1000", "").await.body;
+        let listed =
+            self.nodes.surely(self.servers[0], "GET", "/v1/cp/names?limit=1000", "").await.body;
         for path in paths {
             let name = path.rsplit('/').next().unwrap();
             assert!(listed.contains(&format!("\"{name}\"")), "the acknowledged {path} is lost");

@@ -27,7 +27,8 @@ pub struct MetaWriter {
 
 impl MetaWriter {
     pub fn start(cluster: &Cluster, test: &Process, mode: Mode) -> Self {
-        let clients: Vec<_> = cluster.urls().chunks(1).map(|url| client_of(url, test).with_mode(mode)).collect();
+        let clients: Vec<_> =
+            cluster.urls().chunks(1).map(|url| client_of(url, test).with_mode(mode)).collect();
         let clients = Arc::new(clients);
         let mut task = JoinSet::new();
         let mut random = cluster.simulation.fork();
@@ -36,7 +37,13 @@ impl MetaWriter {
             for change in 0.. {
                 let member = format!("m{}", change / CHANGES_PER_MEMBER);
                 let meta = format!(r#"{{"change":{change}}}"#);
-                let _ = writers.choose(&mut random).unwrap().join(GROUP, member).meta(meta).send().await;
+                let _ = writers
+                    .choose(&mut random)
+                    .unwrap()
+                    .join(GROUP, member)
+                    .meta(meta)
+                    .send()
+                    .await;
                 sleep(PERIOD).await;
             }
         });
@@ -55,8 +62,14 @@ impl MetaWriter {
             if lists.iter().all(|list| list.is_ok() && *list == lists[0]) {
                 return Ok(());
             }
-            let metas = lists.iter().map(|list| list.as_ref().map(|all| Vec::from_iter(all.iter().map(|it| &it.meta))));
-            ensure!(Instant::now() < deadline, "the nodes do not agree on metas: {:?}", metas.collect::<Vec<_>>());
+            let metas = lists
+                .iter()
+                .map(|list| list.as_ref().map(|all| Vec::from_iter(all.iter().map(|it| &it.meta))));
+            ensure!(
+                Instant::now() < deadline,
+                "the nodes do not agree on metas: {:?}",
+                metas.collect::<Vec<_>>()
+            );
             sleep(PERIOD).await;
         }
     }

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate_client::{Client, Error, Permit, RecipeError, Semaphore, Shard, Shards, SharedConfig, Token};
+use quorate_client::{
+    Client, Error, Permit, RecipeError, Semaphore, Shard, Shards, SharedConfig, Token,
+};
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -57,8 +59,9 @@ impl Observed {
         self.shards.retain(|(_, shard)| shard.strong_count() > 0);
 
         let permits = self.permits.iter().filter_map(Weak::upgrade);
-        let holders =
-            permits.filter(|permit| permit.is_held() || self.bug == Some(InjectedBug::NeverChecksPermit)).count();
+        let holders = permits
+            .filter(|permit| permit.is_held() || self.bug == Some(InjectedBug::NeverChecksPermit))
+            .count();
         if holders > limit {
             return Err(format!("{holders} workers hold a permit, and the limit is {limit}"));
         }
@@ -85,7 +88,13 @@ impl Observed {
     }
 }
 
-async fn hold_permits(client: Client, worker: usize, limit: usize, observed: Shared, mut random: Random) {
+async fn hold_permits(
+    client: Client,
+    worker: usize,
+    limit: usize,
+    observed: Shared,
+    mut random: Random,
+) {
     let semaphore = Semaphore::new(&client, "slots", "worker", limit).unwrap().ttl(TTL);
     loop {
         // Some waiters are cancelled, at any point of their wait.
@@ -110,7 +119,12 @@ async fn own_shards(client: Client, worker: usize, observed: Shared) {
             sleep(TTL / 10).await;
         }
     };
-    Shards::new(&client, "pool", "worker", SHARDS).unwrap().ttl(TTL).run(handler, pending::<()>()).await.unwrap();
+    Shards::new(&client, "pool", "worker", SHARDS)
+        .unwrap()
+        .ttl(TTL)
+        .run(handler, pending::<()>())
+        .await
+        .unwrap();
 }
 
 async fn update_config(client: Client, observed: Shared) {
@@ -133,7 +147,12 @@ async fn update_config(client: Client, observed: Shared) {
 }
 
 /// Kills a worker or a server, or partitions a server, again and again.
-async fn kill_and_partition(nodes: &Nodes, workers: &[Machine], start: impl Fn(usize), mut random: Random) {
+async fn kill_and_partition(
+    nodes: &Nodes,
+    workers: &[Machine],
+    start: impl Fn(usize),
+    mut random: Random,
+) {
     loop {
         sleep(TTL.mul_f64(random.random_range(0.5..2.0))).await;
         let server = random.random_range(1..=3);
@@ -162,7 +181,9 @@ async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>
         move || lock(&observed).check(limit)
     });
 
-    let workers = Vec::from_iter((0..WORKERS).map(|worker| simulation.add_machine(&format!("worker {worker}"))));
+    let workers = Vec::from_iter(
+        (0..WORKERS).map(|worker| simulation.add_machine(&format!("worker {worker}"))),
+    );
     let start = |worker: usize| {
         let mut urls = nodes.urls();
         urls.rotate_left(worker % 3);
@@ -182,7 +203,9 @@ async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>
     }
 
     tokio::select! {
-        _ = join_all(workers.iter().map(|worker| disturb(&*nodes, worker.clone(), simulation.fork()))) => {}
+        _ = join_all(
+            workers.iter().map(|worker| disturb(&*nodes, worker.clone(), simulation.fork())),
+        ) => {}
         () = kill_and_partition(&nodes, &workers, start, random) => {}
         () = sleep(FAULTS_DURATION) => {}
     }
@@ -195,16 +218,21 @@ async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>
     lock(&observed).permits_by_worker = [0; WORKERS];
     until("the shards are balanced", async || lock(&observed).shares() == [1, 1, 2, 2]).await;
     for worker in 0..WORKERS {
-        until("the worker gets a permit", async || lock(&observed).permits_by_worker[worker] > 0).await;
+        until("the worker gets a permit", async || lock(&observed).permits_by_worker[worker] > 0)
+            .await;
     }
 
     workers.iter().for_each(Machine::kill);
-    let config = SharedConfig::<UpdateLog>::new(&client_of(&nodes.urls(), &test), "config").unwrap();
+    let config =
+        SharedConfig::<UpdateLog>::new(&client_of(&nodes.urls(), &test), "config").unwrap();
     let log = config.get().await.unwrap().unwrap();
     for (number, outcome) in lock(&observed).outcomes.iter().enumerate() {
         let times = log.updates.iter().filter(|applied| **applied == number).count();
         let is_right = outcome.map_or(times <= 1, |is_applied| times == usize::from(is_applied));
-        assert!(is_right, "update {number} was applied {times} times, and its outcome was {outcome:?}");
+        assert!(
+            is_right,
+            "update {number} was applied {times} times, and its outcome was {outcome:?}"
+        );
     }
 }
 
@@ -217,10 +245,15 @@ fn seeds_share_permits_shards_and_a_configuration() {
     let began = Instant::now();
     let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
     let seeds = seeds().take(setting("QUORATE_SEEDS").unwrap_or(2) as usize);
-    let results = Vec::from_iter(seeds.take_while(|_| began.elapsed() < limit).map(|seed| (seed, run(seed, None))));
+    let results = Vec::from_iter(
+        seeds.take_while(|_| began.elapsed() < limit).map(|seed| (seed, run(seed, None))),
+    );
     println!("{} seeds of the recipes have run", results.len());
     let failed = Vec::from_iter(results.iter().filter(|(_, result)| result.is_err()));
-    assert!(failed.is_empty(), "repeat one with QUORATE_FIRST_SEED and QUORATE_SEEDS=1: {failed:#?}");
+    assert!(
+        failed.is_empty(),
+        "repeat one with QUORATE_FIRST_SEED and QUORATE_SEEDS=1: {failed:#?}"
+    );
 }
 
 #[test]

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_api::Mode;
-use quorate_referee::{Comparison, Entrant, JudgedRuns, RunSet, Settings, Verdict, compare, judge, write_report};
+use quorate_referee::{
+    Comparison, Entrant, JudgedRuns, RunSet, Settings, Verdict, compare, judge, write_report,
+};
 use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -41,23 +43,34 @@ impl Run {
     pub fn of(scenario: &Scenario) -> Self {
         let files = tempfile::tempdir().unwrap();
         let Ending { result, simulated, trace, digest } =
-            simulate(scenario.seed, async |simulation, test| conduct(scenario, &simulation, &test, files.path()).await);
-        let (failure, judged, coverage) = match result.and_then(|result| result.map_err(|why| format!("{why:#}"))) {
-            Ok((set, coverage)) => {
-                let judged = judge(set);
-                (violation(&judged), Some(judged), coverage)
-            }
-            Err(why) => (Some(why), None, Coverage::default()),
-        };
+            simulate(scenario.seed, async |simulation, test| {
+                conduct(scenario, &simulation, &test, files.path()).await
+            });
+        let (failure, judged, coverage) =
+            match result.and_then(|result| result.map_err(|why| format!("{why:#}"))) {
+                Ok((set, coverage)) => {
+                    let judged = judge(set);
+                    (violation(&judged), Some(judged), coverage)
+                }
+                Err(why) => (Some(why), None, Coverage::default()),
+            };
         Self { failure, judged, coverage, simulated, trace, digest, files }
     }
 
     /// Returns the first thing that the referee could not judge, as for lack of cases.
     pub fn doubt(&self) -> Option<String> {
-        let findings =
-            self.judged.as_ref()?.findings.first().filter(|findings| findings.verdict == Verdict::Unknown)?;
-        let open = findings.promises.iter().find(|it| it.promised && it.verdict == Verdict::Unknown);
-        Some(open.map_or_else(|| findings.doubts.join("; "), |open| format!("{}: {}", open.id, open.detail)))
+        let findings = self
+            .judged
+            .as_ref()?
+            .findings
+            .first()
+            .filter(|findings| findings.verdict == Verdict::Unknown)?;
+        let open =
+            findings.promises.iter().find(|it| it.promised && it.verdict == Verdict::Unknown);
+        Some(open.map_or_else(
+            || findings.doubts.join("; "),
+            |open| format!("{}: {}", open.id, open.detail),
+        ))
     }
 
     /// Writes the trace, the history and the referee's page. Returns their directory.
@@ -79,8 +92,14 @@ impl Run {
 /// Returns the command that runs one seed. The profile matters: only one has openraft's assertions.
 pub fn command(seed: u64) -> String {
     let program = std::env::current_exe().unwrap();
-    let profile = if program.parent().unwrap().ends_with("simulation/deps") { " --profile simulation" } else { "" };
-    format!("QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo test{profile} --test simulation seeds_keep")
+    let profile = if program.parent().unwrap().ends_with("simulation/deps") {
+        " --profile simulation"
+    } else {
+        ""
+    };
+    format!(
+        "QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo test{profile} --test simulation seeds_keep"
+    )
 }
 
 async fn conduct(
@@ -101,7 +120,11 @@ async fn conduct(
         skipped: Vec::new(),
         plan: scenario.plan.clone(),
         nodes: scenario.plan.nodes,
-        settings: Settings { rate: scenario.rate, view_period: Duration::from_millis(500), ..Settings::default() },
+        settings: Settings {
+            rate: scenario.rate,
+            view_period: Duration::from_millis(500),
+            ..Settings::default()
+        },
         out: out.to_owned(),
         command: command(scenario.seed),
         started_at: "2030-01-01T00:00:00Z".to_owned(),
@@ -144,13 +167,22 @@ async fn reset_connections(simulation: &Simulation) -> RunSet {
 }
 
 fn violation(judged: &JudgedRuns) -> Option<String> {
-    let broken = judged.findings[0].promises.iter().find(|it| it.promised && it.verdict == Verdict::Violated)?;
-    Some(format!("{}: {}", broken.id, broken.violations.first().map_or(&broken.detail, |first| &first.text)))
+    let broken = judged.findings[0]
+        .promises
+        .iter()
+        .find(|it| it.promised && it.verdict == Verdict::Violated)?;
+    Some(format!(
+        "{}: {}",
+        broken.id,
+        broken.violations.first().map_or(&broken.detail, |first| &first.text)
+    ))
 }
 
 /// Shrinks a scenario that has failed, and returns the text for whoever has to mend it.
 pub fn report(scenario: &Scenario, run: &Run) -> String {
-    let kind = |run: &Run| run.failure.as_ref().map(|why| why.split(':').next().unwrap().replace(char::is_numeric, ""));
+    let kind = |run: &Run| {
+        run.failure.as_ref().map(|why| why.split(':').next().unwrap().replace(char::is_numeric, ""))
+    };
     println!("seed {} is being shrunk, which takes minutes:\n{scenario}", scenario.seed);
     let mut smallest = scenario.clone();
     let mut smallest_run = None;
@@ -166,7 +198,8 @@ pub fn report(scenario: &Scenario, run: &Run) -> String {
     }
     let shown = smallest_run.as_ref().unwrap_or(run);
     format!(
-        "seed {}: {}\n\nTo repeat it: {}\n\nIt still fails with only this, saved in {}:\n{smallest}\n{}\n\n{}",
+        "seed {}: {}\n\nTo repeat it: {}\n\nIt still fails with only this, saved in {}:\n\
+         {smallest}\n{}\n\n{}",
         scenario.seed,
         run.failure.as_deref().unwrap_or_default(),
         command(scenario.seed),

@@ -39,26 +39,34 @@ impl RaftSafety {
 
     pub fn observe(&mut self, member: NodeId, insight: Option<RaftInsight>) -> Result<(), String> {
         let insight = insight.filter(|_| !self.is_disabled);
-        let Some(RaftInsight { leads, last, applied, table, snapshots_sent, .. }) = insight else { return Ok(()) };
-        let (applied_before, sent_before) = self.seen.insert(member, (applied, snapshots_sent)).unwrap_or_default();
+        let Some(RaftInsight { leads, last, applied, table, snapshots_sent, .. }) = insight else {
+            return Ok(());
+        };
+        let (applied_before, sent_before) =
+            self.seen.insert(member, (applied, snapshots_sent)).unwrap_or_default();
         self.snapshots_sent += snapshots_sent - sent_before;
         if let Some(term) = leads {
             self.check_leader(member, term, last)?;
         }
         if applied < applied_before {
-            return Err(format!("node {member} has gone back from {applied_before:?} to {applied:?}"));
+            return Err(format!(
+                "node {member} has gone back from {applied_before:?} to {applied:?}"
+            ));
         }
         if let Some(applied) = applied.filter(|_| applied != applied_before) {
             self.check_table(member, applied, table)?;
             // A snapshot is in the table a moment before the log is purged up to it.
             if Some(applied) <= last {
-                self.last_applied.entry(member).and_modify(|known| *known = applied.max(*known)).or_insert(applied);
+                self.last_applied
+                    .entry(member)
+                    .and_modify(|known| *known = applied.max(*known))
+                    .or_insert(applied);
             }
         }
         match self.last_applied.get(&member) {
-            Some(committed) if last.is_none_or(|last| last.index() < committed.index()) => {
-                Err(format!("node {member} has applied {committed}, and now its log ends at {last:?}"))
-            }
+            Some(committed) if last.is_none_or(|last| last.index() < committed.index()) => Err(
+                format!("node {member} has applied {committed}, and now its log ends at {last:?}"),
+            ),
             Some(_) | None => Ok(()),
         }
     }
@@ -68,17 +76,27 @@ impl RaftSafety {
         self.last_applied.remove(&member);
     }
 
-    fn check_leader(&mut self, member: NodeId, term: u64, last: Option<LogId>) -> Result<(), String> {
+    fn check_leader(
+        &mut self,
+        member: NodeId,
+        term: u64,
+        last: Option<LogId>,
+    ) -> Result<(), String> {
         match self.leaders.entry(term) {
             Entry::Occupied(known) if *known.get() == member => return Ok(()),
-            Entry::Occupied(known) => return Err(format!("nodes {} and {member} both lead term {term}", known.get())),
+            Entry::Occupied(known) => {
+                return Err(format!("nodes {} and {member} both lead term {term}", known.get()));
+            }
             Entry::Vacant(new) => new.insert(member),
         };
         // A leader that learns of its victory late may lack what a later one has committed.
         let committed = self.applied.values().next_back().map(|(id, ..)| *id);
         let is_latest = self.leaders.last_key_value().is_some_and(|(latest, _)| *latest == term);
-        if is_latest && last.map(|last| last.index()) < committed.map(|committed| committed.index()) {
-            return Err(format!("node {member} leads term {term} with a log up to {last:?}, short of {committed:?}"));
+        if is_latest && last.map(|last| last.index()) < committed.map(|committed| committed.index())
+        {
+            return Err(format!(
+                "node {member} leads term {term} with a log up to {last:?}, short of {committed:?}"
+            ));
         }
         Ok(())
     }
@@ -89,10 +107,14 @@ impl RaftSafety {
             Entry::Occupied(known) => {
                 let (other_id, other_table, other) = known.get();
                 if *other_id != applied {
-                    return Err(format!("node {member} has applied {applied}, and node {other} {other_id}"));
+                    return Err(format!(
+                        "node {member} has applied {applied}, and node {other} {other_id}"
+                    ));
                 }
                 if *other_table != table {
-                    return Err(format!("nodes {other} and {member} have different tables at {applied}"));
+                    return Err(format!(
+                        "nodes {other} and {member} have different tables at {applied}"
+                    ));
                 }
             }
         }

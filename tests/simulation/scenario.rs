@@ -51,7 +51,10 @@ impl Scenario {
     pub fn draw(seed: u64) -> Self {
         let random = &mut Random::seed_from_u64(seed);
         let nodes = pick(random, &[3, 3, 3, 4, 5, 5]);
-        let mut kinds = FaultKind::ALL.into_iter().filter(|kind| kind.spec().least_nodes <= nodes).collect::<Vec<_>>();
+        let mut kinds = FaultKind::ALL
+            .into_iter()
+            .filter(|kind| kind.spec().least_nodes <= nodes)
+            .collect::<Vec<_>>();
         kinds.shuffle(random);
         kinds.truncate(random.random_range(1..=3));
         let heals = !kinds.iter().any(is_final);
@@ -87,7 +90,8 @@ impl Scenario {
         // Each page costs a round trip. The referee's bounds are for a state that arrives within
         // a second or so, as it does with real pages.
         if let Some(thresholds) = &mut scenario.thresholds {
-            thresholds.page_bytes = thresholds.page_bytes.max(200 * scenario.latency_ms_max as usize);
+            thresholds.page_bytes =
+                thresholds.page_bytes.max(200 * scenario.latency_ms_max as usize);
         }
         scenario
     }
@@ -124,7 +128,8 @@ pub fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {
 
 /// Returns whether a fault of this kind may take a node away for good.
 fn is_final(kind: &FaultKind) -> bool {
-    kind.outlasts_run() || kind.actions().iter().any(|action| action.effect() == NodeEffect::Removes)
+    kind.outlasts_run()
+        || kind.actions().iter().any(|action| action.effect() == NodeEffect::Removes)
 }
 
 /// Returns the referee's shortest plan for these faults. With a `speed` above 1, the faults of a
@@ -135,7 +140,9 @@ pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> Fault
     let must_not_overlap = |kind: &FaultKind| is_final(kind) || *kind == FaultKind::DiskFull;
     let speed = if kinds.iter().any(must_not_overlap) { 1 } else { speed };
     let kinds = FaultKinds(kinds);
-    let mut plan = (16 * speed..).find_map(|seconds| FaultPlan::new(&kinds, seconds, nodes, seed).ok()).unwrap();
+    let mut plan = (16 * speed..)
+        .find_map(|seconds| FaultPlan::new(&kinds, seconds, nodes, seed).ok())
+        .unwrap();
     let last_ms = plan.faults.iter().filter_map(|fault| fault.until_ms).max().unwrap_or(0);
     for fault in &mut plan.faults {
         fault.at_ms /= speed;
@@ -152,7 +159,8 @@ fn lengthen_corruptions(plan: &mut FaultPlan) {
     let extra_ms = 2 * HANDSHAKE_TIME.as_millis() as u64;
     let corruptions = plan.faults.iter().filter(|fault| fault.kind == FaultKind::Corrupt);
     let begins = corruptions.map(|fault| fault.at_ms).collect::<Vec<_>>();
-    let delayed = |ms: u64| ms + extra_ms * begins.iter().filter(|begin| **begin < ms).count() as u64;
+    let delayed =
+        |ms: u64| ms + extra_ms * begins.iter().filter(|begin| **begin < ms).count() as u64;
     for fault in &mut plan.faults {
         fault.at_ms = delayed(fault.at_ms);
         fault.until_ms = fault.until_ms.map(delayed);
@@ -162,19 +170,44 @@ fn lengthen_corruptions(plan: &mut FaultPlan) {
 
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { mode, plan, rate, latency_ms_max, sync_ms_max, watch_history, drift_ppm_max, .. } = self;
+        let Self {
+            mode,
+            plan,
+            rate,
+            latency_ms_max,
+            sync_ms_max,
+            watch_history,
+            drift_ppm_max,
+            ..
+        } = self;
         write!(f, "{mode} on {} nodes, {rate} calls a second, ", plan.nodes)?;
         write!(
             f,
-            "latency up to {latency_ms_max} ms, syncs up to {sync_ms_max} ms, drift up to {drift_ppm_max} ppm, "
+            "latency up to {latency_ms_max} ms, syncs up to {sync_ms_max} ms, drift up to \
+             {drift_ppm_max} ppm, "
         )?;
-        writeln!(f, "resets: {}, history: {watch_history}, flaws: {:?}", self.has_resets, self.flaws)?;
-        writeln!(f, "  memory: {} MiB, disks: {:?} MiB", self.memory >> 20, self.disk_size.map(|size| size >> 20))?;
+        writeln!(
+            f,
+            "resets: {}, history: {watch_history}, flaws: {:?}",
+            self.has_resets, self.flaws
+        )?;
+        writeln!(
+            f,
+            "  memory: {} MiB, disks: {:?} MiB",
+            self.memory >> 20,
+            self.disk_size.map(|size| size >> 20)
+        )?;
         self.thresholds.iter().try_for_each(|thresholds| writeln!(f, "  {thresholds:?}"))?;
         self.failover.iter().try_for_each(|failover| writeln!(f, "  at the end: {failover:?}"))?;
         for fault in &plan.faults {
             let until = fault.until_ms.map_or("the end".to_owned(), |until| format!("{until} ms"));
-            writeln!(f, "  {} from {} ms to {until}: {}", fault.kind, fault.at_ms, fault.action.name())?;
+            writeln!(
+                f,
+                "  {} from {} ms to {until}: {}",
+                fault.kind,
+                fault.at_ms,
+                fault.action.name()
+            )?;
         }
         self.outages.iter().try_for_each(|outages| write!(f, "{outages}"))
     }

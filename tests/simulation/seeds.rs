@@ -15,7 +15,10 @@ const SLOW_SEED: Duration = Duration::from_secs(10);
 
 pub fn setting(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} is {text:?}: give a whole number, in digits only")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} is {text:?}: give a whole number, in digits only")),
+    )
 }
 
 pub fn seeds() -> Range<u64> {
@@ -48,14 +51,19 @@ fn seeds_keep_every_promise() {
     for seed in seeds().take_while(|_| began.elapsed() < limit) {
         let scenario = Scenario { flaws: flaws.clone(), ..Scenario::draw(seed) };
         // Such a seed takes too long for `cargo test`.
-        let has_bulk_writer = scenario.outages.as_ref().is_some_and(|outages| outages.has_bulk_writer);
+        let has_bulk_writer =
+            scenario.outages.as_ref().is_some_and(|outages| outages.has_bulk_writer);
         if has_bulk_writer && setting("QUORATE_SEEDS").is_none() {
             continue;
         }
         let run_began = Instant::now();
         let run = Run::of(&scenario);
         if run_began.elapsed() > SLOW_SEED {
-            println!("seed {seed} took {:.0?} for {:.0?} of simulated time", run_began.elapsed(), run.simulated);
+            println!(
+                "seed {seed} took {:.0?} for {:.0?} of simulated time",
+                run_began.elapsed(),
+                run.simulated
+            );
         }
         totals.runs += 1;
         totals.simulated += run.simulated;
@@ -68,18 +76,29 @@ fn seeds_keep_every_promise() {
             println!("seed {seed} leaves open: {doubt}");
         }
         if let Some(why) = &run.failure {
-            println!("seed {seed} FAILS: {why} (saved in {})", run.save(&seed.to_string()).display());
+            println!(
+                "seed {seed} FAILS: {why} (saved in {})",
+                run.save(&seed.to_string()).display()
+            );
             failed.push((scenario, run));
         } else if setting("QUORATE_SEEDS").is_none() {
             assert_repeats(&scenario, &run);
         }
     }
-    assert!(totals.runs > 0, "no seed has run: check QUORATE_SEEDS, QUORATE_SECONDS and QUORATE_FIRST_SEED");
+    assert!(
+        totals.runs > 0,
+        "no seed has run: check QUORATE_SEEDS, QUORATE_SECONDS and QUORATE_FIRST_SEED"
+    );
     let speed = totals.simulated.as_secs_f64() / began.elapsed().as_secs_f64();
     println!("{totals:?}, {speed:.1} simulated seconds a second");
     if let Some((scenario, run)) = failed.first() {
         let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
-        assert!(flaws.is_empty(), "{} of {} seeds fail with {flaws:?}: {seeds:?}", seeds.len(), totals.runs);
+        assert!(
+            flaws.is_empty(),
+            "{} of {} seeds fail with {flaws:?}: {seeds:?}",
+            seeds.len(),
+            totals.runs
+        );
         panic!("these seeds fail: {seeds:?}\n\n{}", report(scenario, run));
     }
 }
@@ -98,7 +117,8 @@ fn assert_repeats(scenario: &Scenario, first: &Run) {
     let parting = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other);
     assert!(
         first.digest == second.digest && parting.is_none(),
-        "seed {} gave two different runs: something has not come from its world. They part before {parting:#?}",
+        "seed {} gave two different runs: something has not come from its world. They part before \
+         {parting:#?}",
         scenario.seed
     );
 }

@@ -13,8 +13,8 @@ use quorate_referee::internals::systems::{
     Guarantees, RegistryClient, default_promises, open_watch, read_conflicts, read_view,
 };
 use quorate_referee::{
-    Abilities, ActionName, BrokenLinks, Conflict, CorruptionOutcome, Promises, Reach, Running, System, SystemClient,
-    View, Watcher,
+    Abilities, ActionName, BrokenLinks, Conflict, CorruptionOutcome, Promises, Reach, Running,
+    System, SystemClient, View, Watcher,
 };
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,17 +42,31 @@ pub struct SimulatedSystem {
 
 impl SimulatedSystem {
     /// Starts the nodes, and waits until they serve.
-    pub async fn new(simulation: &Simulation, test: &Process, scenario: &Scenario) -> anyhow::Result<Self> {
-        let Scenario { thresholds, watch_history, drift_ppm_max, sync_ms_max, memory, disk_size, .. } = *scenario;
+    pub async fn new(
+        simulation: &Simulation,
+        test: &Process,
+        scenario: &Scenario,
+    ) -> anyhow::Result<Self> {
+        let Scenario {
+            thresholds,
+            watch_history,
+            drift_ppm_max,
+            sync_ms_max,
+            memory,
+            disk_size,
+            ..
+        } = *scenario;
         let flaws = scenario.flaws.clone();
-        let cluster = Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
-            config.thresholds = thresholds;
-            config.watch_history = watch_history;
-            config.memory = memory;
-            // For the probes of links.
-            config.faults_enabled = true;
-            config.flaws = flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect();
-        }));
+        let cluster =
+            Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
+                config.thresholds = thresholds;
+                config.watch_history = watch_history;
+                config.memory = memory;
+                // For the probes of links.
+                config.faults_enabled = true;
+                config.flaws =
+                    flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect();
+            }));
         let mut random = simulation.fork();
         simulation.set_latency(scenario.latency_ms_max);
         for node in cluster.nodes.values() {
@@ -63,7 +77,12 @@ impl SimulatedSystem {
             node.machine.set_drift(random.random_range(-drift_ppm_max..=0));
         }
         timeout(START_TIMEOUT, cluster.start_all()).await??;
-        Ok(Self { cluster, referee: test.machine().clone(), mode: scenario.mode, random: Arc::new(random.into()) })
+        Ok(Self {
+            cluster,
+            referee: test.machine().clone(),
+            mode: scenario.mode,
+            random: Arc::new(random.into()),
+        })
     }
 
     /// Drops the referee's connections to a node that is down. A machine without power has closed
@@ -88,7 +107,11 @@ impl System for SimulatedSystem {
     }
 
     fn abilities(&self) -> Abilities {
-        Abilities { conflicts: self.mode == Mode::Ap, leader: self.mode == Mode::Cp, ..Abilities::ALL }
+        Abilities {
+            conflicts: self.mode == Mode::Ap,
+            leader: self.mode == Mode::Cp,
+            ..Abilities::ALL
+        }
     }
 
     async fn start(&self, _: usize, _: u64) -> anyhow::Result<Box<dyn Running>> {
@@ -103,7 +126,11 @@ impl Running for SimulatedSystem {
     }
 
     fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
-        Box::new(RegistryClient::new(self.cluster.nodes[&node].caller.clone(), self.mode, Guarantees::default()))
+        Box::new(RegistryClient::new(
+            self.cluster.nodes[&node].caller.clone(),
+            self.mode,
+            Guarantees::default(),
+        ))
     }
 
     async fn leader(&self) -> Option<NodeId> {
@@ -121,9 +148,11 @@ impl Running for SimulatedSystem {
 
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
         let options = CallOptions::with_timeout(deadline - Instant::now());
-        let probes = self.cluster.nodes[&node].caller.call(Call::probe(PROBE_TIMEOUT), &options).await?;
-        let answered =
-            probes.into_iter().filter_map(|(member, answers)| self.cluster.node_of(member).filter(|_| answers));
+        let probes =
+            self.cluster.nodes[&node].caller.call(Call::probe(PROBE_TIMEOUT), &options).await?;
+        let answered = probes
+            .into_iter()
+            .filter_map(|(member, answers)| self.cluster.node_of(member).filter(|_| answers));
         Ok(Reach { fully: answered.collect(), ..Reach::default() })
     }
 
@@ -161,7 +190,8 @@ impl Running for SimulatedSystem {
 
     async fn block_syncs(&self, nodes: &[NodeId]) -> anyhow::Result<usize> {
         let syncs = lock(&self.random).random_range(0..SYNCS_BEFORE_CRASH_MAX);
-        let blocking = nodes.iter().map(|node| self.cluster.nodes[node].machine.block_syncs_after(syncs));
+        let blocking =
+            nodes.iter().map(|node| self.cluster.nodes[node].machine.block_syncs_after(syncs));
         Ok(join_all(blocking).await.into_iter().filter(|is_blocked| *is_blocked).count())
     }
 
@@ -181,7 +211,10 @@ impl Running for SimulatedSystem {
     }
 
     async fn transfer(&self, to: NodeId) -> anyhow::Result<()> {
-        self.cluster.client.call(Call::transfer_leader(Some(self.cluster.nodes[&to].member()))).await?;
+        self.cluster
+            .client
+            .call(Call::transfer_leader(Some(self.cluster.nodes[&to].member())))
+            .await?;
         while self.cluster.leader() != Some(to) {
             sleep(POLL_PERIOD).await;
         }
@@ -224,7 +257,11 @@ impl Running for SimulatedSystem {
         Ok(machine.last_words())
     }
 
-    async fn set_disk(&self, node: NodeId, DiskFault { hang, sync_delay_ms }: DiskFault) -> anyhow::Result<()> {
+    async fn set_disk(
+        &self,
+        node: NodeId,
+        DiskFault { hang, sync_delay_ms }: DiskFault,
+    ) -> anyhow::Result<()> {
         self.cluster.nodes[&node].machine.change_disk(|disk| {
             disk.hangs = hang;
             disk.sync_delay_ms = sync_delay_ms;
@@ -246,7 +283,10 @@ impl Running for SimulatedSystem {
         self.cluster.replace_disk(id, copy);
         self.cluster.start(id);
         let serves = timeout(HANDSHAKE_TIME, node.wait_until_ready(Some(Mode::Cp))).await;
-        anyhow::ensure!(!matches!(serves, Ok(Ok(()))), "it serves cp from a disk that has gone back");
+        anyhow::ensure!(
+            !matches!(serves, Ok(Ok(()))),
+            "it serves cp from a disk that has gone back"
+        );
         node.machine.kill();
         Ok(CorruptionOutcome::Refused("its peers have refused its disk".to_owned()))
     }
@@ -256,7 +296,11 @@ impl Running for SimulatedSystem {
         Ok(View { leader: view.leader.and_then(|member| self.cluster.node_of(member)), ..view })
     }
 
-    async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+    async fn conflicts(
+        &self,
+        node: NodeId,
+        deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>> {
         match self.mode {
             Mode::Cp => Ok(None),
             Mode::Ap => read_conflicts(&self.cluster.nodes[&node].caller, deadline).await.map(Some),

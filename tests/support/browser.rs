@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::{skipped, temporary};
 
-use fantoccini::actions::{InputSource, KeyAction, KeyActions, MOUSE_BUTTON_LEFT, MouseActions, PointerAction};
+use fantoccini::actions::{
+    InputSource, KeyAction, KeyActions, MOUSE_BUTTON_LEFT, MouseActions, PointerAction,
+};
 use fantoccini::key::Key;
 use fantoccini::wd::{Capabilities, WebDriverCompatibleCommand};
 use fantoccini::{Client, ClientBuilder, Locator};
@@ -53,12 +55,18 @@ fn start_driver() -> Option<(Child, u16)> {
         .spawn()
         .expect("chromedriver is installed");
     let mut lines = BufReader::new(driver.stdout.take().expect("a pipe")).lines();
-    let started = lines.find_map(|line| line.ok().filter(|line| line.contains("started successfully on port")));
+    let started = lines
+        .find_map(|line| line.ok().filter(|line| line.contains("started successfully on port")));
     let Some(started) = started else {
         driver.wait().expect("it has exited");
         return None;
     };
-    let port = started.trim_end_matches('.').rsplit(' ').next().and_then(|port| port.parse().ok()).expect("a port");
+    let port = started
+        .trim_end_matches('.')
+        .rsplit(' ')
+        .next()
+        .and_then(|port| port.parse().ok())
+        .expect("a port");
     // Keep reading, or the driver would block on a full pipe.
     std::thread::spawn(move || lines.for_each(drop));
     Some((driver, port))
@@ -75,8 +83,9 @@ impl Browser {
 
     /// Opens a page by its URL. The caller takes a turn at [`BROWSERS`] before it starts servers.
     pub async fn visit(url: &str, arguments: &[&str]) -> Option<Browser> {
-        let is_installed =
-            |program: &str| Command::new(program).arg("--version").output().is_ok_and(|out| out.status.success());
+        let is_installed = |program: &str| {
+            Command::new(program).arg("--version").output().is_ok_and(|out| out.status.success())
+        };
         for (program, package) in [("chromium", "chromium"), ("chromedriver", "chromium-driver")] {
             if !is_installed(program) {
                 skipped(&format!("{program} is not installed: apt-get install {package}"));
@@ -87,11 +96,20 @@ impl Browser {
         // The driver takes a free port of ::1, and exits if that port is in use on 127.0.0.1.
         let (mut driver, port) = (0..10).find_map(|_| start_driver()).expect("chromedriver starts");
         let profile_dir = format!("--user-data-dir={}", profile.path().display());
-        let mut args = vec!["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"];
-        args.extend(["--no-first-run", "--disable-background-networking", "--window-size=1400,1000", &profile_dir]);
+        let mut args =
+            vec!["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"];
+        args.extend([
+            "--no-first-run",
+            "--disable-background-networking",
+            "--window-size=1400,1000",
+            &profile_dir,
+        ]);
         // The address bar and the start page are web pages too, and would take half of a start.
-        args.push("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI");
-        let blank_start = json!({ "session": { "restore_on_startup": 4, "startup_urls": ["about:blank"] } });
+        args.push(
+            "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI",
+        );
+        let blank_start =
+            json!({ "session": { "restore_on_startup": 4, "startup_urls": ["about:blank"] } });
         args.extend(arguments);
         let capabilities = json!({
             "browserName": "chrome",
@@ -99,10 +117,11 @@ impl Browser {
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
         });
         let capabilities: Capabilities = capabilities.as_object().cloned().expect("an object");
-        let connected = ClientBuilder::new(hyper_util::client::legacy::connect::HttpConnector::new())
-            .capabilities(capabilities)
-            .connect(&format!("http://127.0.0.1:{port}"))
-            .await;
+        let connected =
+            ClientBuilder::new(hyper_util::client::legacy::connect::HttpConnector::new())
+                .capabilities(capabilities)
+                .connect(&format!("http://127.0.0.1:{port}"))
+                .await;
         let client = match connected {
             Ok(client) => client,
             Err(why) => {
@@ -111,14 +130,24 @@ impl Browser {
                 panic!("no session: {why}");
             }
         };
-        let browser = client.capabilities().and_then(|c| c.get("goog:processID")).and_then(Value::as_i64);
-        let browser = Browser { driver, client, browser: browser.map(|id| id as i32), _profile: profile, _turn: None };
+        let browser =
+            client.capabilities().and_then(|c| c.get("goog:processID")).and_then(Value::as_i64);
+        let browser = Browser {
+            driver,
+            client,
+            browser: browser.map(|id| id as i32),
+            _profile: profile,
+            _turn: None,
+        };
         browser.client.goto(url).await.expect("the page loads");
         Some(browser)
     }
 
     pub async fn eval(&self, script: &str) -> Value {
-        self.client.execute(&format!("return ({script});"), Vec::new()).await.expect("the script runs")
+        self.client
+            .execute(&format!("return ({script});"), Vec::new())
+            .await
+            .expect("the script runs")
     }
 
     /// Waits until the expression is true. Panics after 20 seconds.
@@ -146,14 +175,22 @@ impl Browser {
 
     pub async fn hover(&self, css: &str) {
         let element = self.client.find(Locator::Css(css)).await.expect(css);
-        self.eval(&format!("document.querySelector({}).scrollIntoView({{ block: 'center' }}), true", json!(css))).await;
+        self.eval(&format!(
+            "document.querySelector({}).scrollIntoView({{ block: 'center' }}), true",
+            json!(css)
+        ))
+        .await;
         let to = PointerAction::MoveToElement { element, duration: None, x: 5.0, y: 0.0 };
-        self.client.perform_actions(MouseActions::new("mouse".to_owned()).then(to)).await.expect("a move");
+        self.client
+            .perform_actions(MouseActions::new("mouse".to_owned()).then(to))
+            .await
+            .expect("a move");
     }
 
     /// Drags the mouse from one point of the window to another.
     pub async fn drag(&self, from: (f64, f64), to: (f64, f64)) {
-        let to_point = |(x, y)| PointerAction::MoveTo { duration: Some(Duration::from_millis(100)), x, y };
+        let to_point =
+            |(x, y)| PointerAction::MoveTo { duration: Some(Duration::from_millis(100)), x, y };
         let mouse = MouseActions::new("mouse".to_owned())
             .then(to_point(from))
             .then(PointerAction::Down { button: MOUSE_BUTTON_LEFT })
@@ -173,28 +210,38 @@ impl Browser {
     }
 
     pub async fn set_viewport(&self, width: u32, height: u32) {
-        let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        let screen =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.devtools("Emulation.setDeviceMetricsOverride", screen).await;
         self.wait_until(&format!("window.innerWidth === {width}")).await;
         // The page redraws its charts in the next frame. Until then they have the old width.
-        let drawn = "requestAnimationFrame(() => requestAnimationFrame(() => { window.drawn = true; }))";
+        let drawn =
+            "requestAnimationFrame(() => requestAnimationFrame(() => { window.drawn = true; }))";
         self.eval(&format!("(window.drawn = false, {drawn}, true)")).await;
         self.wait_until("window.drawn").await;
     }
 
     /// Returns the labels of the page's timelines that are cut off, or that cover each other.
     pub async fn broken_labels(&self) -> Vec<String> {
-        serde_json::from_value(self.eval(include_str!("broken_labels.js")).await).expect("a list of texts")
+        serde_json::from_value(self.eval(include_str!("broken_labels.js")).await)
+            .expect("a list of texts")
     }
 
     /// Sends a command of the Chrome DevTools Protocol.
     pub async fn devtools(&self, command: &str, params: Value) {
         let command = json!({ "cmd": command, "params": params });
-        self.client.issue_cmd(DriverCommand("goog/cdp/execute", command)).await.expect("the driver knows it");
+        self.client
+            .issue_cmd(DriverCommand("goog/cdp/execute", command))
+            .await
+            .expect("the driver knows it");
     }
 
     async fn log(&self, kind: &'static str) -> Vec<Value> {
-        let log = self.client.issue_cmd(DriverCommand("se/log", json!({ "type": kind }))).await.expect("a log");
+        let log = self
+            .client
+            .issue_cmd(DriverCommand("se/log", json!({ "type": kind })))
+            .await
+            .expect("a log");
         log.as_array().cloned().expect("a list")
     }
 
@@ -207,13 +254,16 @@ impl Browser {
     pub async fn requests(&self) -> Vec<String> {
         let mut found = Vec::new();
         for entry in self.log("performance").await {
-            let message: Value = serde_json::from_str(entry["message"].as_str().unwrap_or("null")).expect("JSON");
+            let message: Value =
+                serde_json::from_str(entry["message"].as_str().unwrap_or("null")).expect("JSON");
             let message = &message["message"];
             let document = message["params"]["documentURL"].as_str().unwrap_or_default();
             // Ignore the many requests of the browser's start page.
             let is_ours = document.starts_with("file://") || document.starts_with("http://");
             if message["method"] == "Network.requestWillBeSent" && is_ours {
-                found.push(message["params"]["request"]["url"].as_str().unwrap_or_default().to_owned());
+                found.push(
+                    message["params"]["request"]["url"].as_str().unwrap_or_default().to_owned(),
+                );
             }
         }
         found
@@ -222,8 +272,15 @@ impl Browser {
     /// Returns the console messages, and the requests for anything but the page's own file.
     pub async fn problems(&self) -> Vec<String> {
         let mut found = self.console().await;
-        let is_foreign = |url: &String| !(url.starts_with("file://") && url.ends_with("/index.html"));
-        found.extend(self.requests().await.iter().filter(|url| is_foreign(url)).map(|url| format!("asks for {url}")));
+        let is_foreign =
+            |url: &String| !(url.starts_with("file://") && url.ends_with("/index.html"));
+        found.extend(
+            self.requests()
+                .await
+                .iter()
+                .filter(|url| is_foreign(url))
+                .map(|url| format!("asks for {url}")),
+        );
         found
     }
 
@@ -238,7 +295,8 @@ impl Browser {
         while self.browser.is_some_and(alive) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(50));
         }
-        let survivor = self.browser.filter(|id| alive(*id)).and_then(rustix::process::Pid::from_raw);
+        let survivor =
+            self.browser.filter(|id| alive(*id)).and_then(rustix::process::Pid::from_raw);
         if let Some(id) = survivor {
             let _ = rustix::process::kill_process(id, rustix::process::Signal::KILL);
         }

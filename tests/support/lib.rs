@@ -28,8 +28,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 pub fn temporary() -> TempDir {
     // A test or benchmark is TARGET/PROFILE/deps/NAME.
     let program = std::env::current_exe().expect("a test knows its own path");
-    let parent = program.ancestors().nth(3).expect("a test lies in the target directory").join("tmp");
-    std::fs::create_dir_all(&parent).and_then(|()| tempfile::tempdir_in(&parent)).expect("a temporary directory")
+    let parent =
+        program.ancestors().nth(3).expect("a test lies in the target directory").join("tmp");
+    std::fs::create_dir_all(&parent)
+        .and_then(|()| tempfile::tempdir_in(&parent))
+        .expect("a temporary directory")
 }
 
 /// Reports that a test cannot run here. It writes to standard error directly, because the harness

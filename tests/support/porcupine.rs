@@ -23,7 +23,8 @@ impl Porcupine {
     pub fn build() -> Result<Self, String> {
         let source = std::env::var_os("QUORATE_PORCUPINE")
             .ok_or("set QUORATE_PORCUPINE to a checkout of anishathalye/porcupine")?;
-        let source = Path::new(&source).canonicalize().map_err(|why| format!("QUORATE_PORCUPINE: {why}"))?;
+        let source =
+            Path::new(&source).canonicalize().map_err(|why| format!("QUORATE_PORCUPINE: {why}"))?;
         if Command::new("go").arg("version").output().is_err() {
             return Err("there is no Go: apt-get install golang-go".to_owned());
         }
@@ -58,7 +59,9 @@ impl Porcupine {
         printed
             .lines()
             .map(|line| {
-                let [_, verdict, micros] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
+                let [_, verdict, micros] = line.split('\t').collect::<Vec<_>>()[..] else {
+                    panic!("{line:?}")
+                };
                 FileVerdict {
                     verdict: verdict.to_owned(),
                     took: Duration::from_micros(micros.parse().expect("a number")),

@@ -51,7 +51,13 @@ pub async fn exchange(addr: SocketAddr, bytes: &[u8]) -> Answer {
 }
 
 /// Sends one request with this body and these headers. Adds `Host` and `Content-Length`.
-pub async fn send(addr: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+pub async fn send(
+    addr: SocketAddr,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Answer {
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n");
     for (name, value) in headers {
         head += &format!("{name}: {value}\r\n");
@@ -67,7 +73,8 @@ pub async fn send(addr: SocketAddr, method: &str, path: &str, headers: &[(&str, 
 fn is_whole(answer: &[u8]) -> bool {
     let Some(end) = answer.windows(4).position(|four| four == b"\r\n\r\n") else { return false };
     let head = String::from_utf8_lossy(&answer[..end]).to_ascii_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
+    let length =
+        head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
     length.is_some_and(|length| answer.len() >= end + 4 + length)
 }
 
@@ -75,15 +82,22 @@ fn parse(answer: &[u8]) -> Answer {
     let text = String::from_utf8_lossy(answer);
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let mut lines = head.lines();
-    let status = lines.next().and_then(|line| line.split(' ').nth(1)).and_then(|status| status.parse().ok());
+    let status =
+        lines.next().and_then(|line| line.split(' ').nth(1)).and_then(|status| status.parse().ok());
     let headers = lines
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
         .collect::<BTreeMap<_, _>>();
     let is_json = headers.get("content-type").is_some_and(|kind| kind.ends_with("json"));
     let body = match is_json && !body.is_empty() {
-        true => body.strip_suffix('\n').unwrap_or_else(|| panic!("no newline at the end: {text:?}")),
+        true => {
+            body.strip_suffix('\n').unwrap_or_else(|| panic!("no newline at the end: {text:?}"))
+        }
         false => body,
     };
-    Answer { status: status.unwrap_or_else(|| panic!("no answer: {text:?}")), headers, body: body.to_owned() }
+    Answer {
+        status: status.unwrap_or_else(|| panic!("no answer: {text:?}")),
+        headers,
+        body: body.to_owned(),
+    }
 }

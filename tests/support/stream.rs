@@ -32,7 +32,12 @@ impl Stream {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// Like `open`, over a connection that exists.
-    pub async fn open_over(mut socket: S, addr: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Self {
+    pub async fn open_over(
+        mut socket: S,
+        addr: SocketAddr,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> Self {
         let mut head = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\n");
         for (name, value) in headers {
             head += &format!("{name}: {value}\r\n");
@@ -43,11 +48,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
             if let Some(end) = pending.windows(4).position(|four| four == b"\r\n\r\n") {
                 break end;
             }
-            assert!(timeout(TIMEOUT, socket.read_buf(&mut pending)).await.unwrap().unwrap() > 0, "closed at once");
+            assert!(
+                timeout(TIMEOUT, socket.read_buf(&mut pending)).await.unwrap().unwrap() > 0,
+                "closed at once"
+            );
         };
         let head = String::from_utf8(pending[..end].to_vec()).unwrap().to_ascii_lowercase();
         pending.drain(..end + 4);
-        Self { socket, head, pending, decoder: Decoder::new(1 << 20), text: String::new(), over: false }
+        Self {
+            socket,
+            head,
+            pending,
+            decoder: Decoder::new(1 << 20),
+            text: String::new(),
+            over: false,
+        }
     }
 
     pub fn status(&self) -> u16 {
@@ -75,7 +90,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
                 self.decoder.push(&chunk);
                 return !self.over;
             }
-            if self.over || timeout(TIMEOUT, self.socket.read_buf(&mut self.pending)).await.unwrap().unwrap_or(0) == 0 {
+            if self.over
+                || timeout(TIMEOUT, self.socket.read_buf(&mut self.pending))
+                    .await
+                    .unwrap()
+                    .unwrap_or(0)
+                    == 0
+            {
                 self.over = true;
                 return false;
             }
@@ -84,7 +105,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 
     fn chunk(&mut self) -> Option<Vec<u8>> {
         let end = self.pending.windows(2).position(|two| two == b"\r\n")?;
-        let len = usize::from_str_radix(std::str::from_utf8(&self.pending[..end]).unwrap(), 16).unwrap();
+        let len =
+            usize::from_str_radix(std::str::from_utf8(&self.pending[..end]).unwrap(), 16).unwrap();
         if self.pending.len() < end + 2 + len + 2 {
             return None;
         }

@@ -12,11 +12,16 @@ fn all_code() -> Vec<Source> {
 /// The functions of ignored tests, each with the line that ignores it.
 fn ignored(source: &str) -> Vec<(String, String)> {
     let lines = source.lines().map(str::trim).collect::<Vec<_>>();
-    let ignores = |line: &str| line.starts_with("#[ignore") || (line.starts_with("#[") && line.contains(", ignore"));
+    let ignores = |line: &str| {
+        line.starts_with("#[ignore") || (line.starts_with("#[") && line.contains(", ignore"))
+    };
     let attributes = lines.iter().enumerate().filter(|(_, line)| ignores(line));
     attributes
         .map(|(at, line)| {
-            let function = lines[at..].iter().find_map(|line| line.split_once("fn ")).map_or("", |(_, rest)| rest);
+            let function = lines[at..]
+                .iter()
+                .find_map(|line| line.split_once("fn "))
+                .map_or("", |(_, rest)| rest);
             (function.split('(').next().unwrap_or_default().to_owned(), (*line).to_owned())
         })
         .collect()
@@ -24,7 +29,8 @@ fn ignored(source: &str) -> Vec<(String, String)> {
 
 /// Says which ignored tests do not say that they are merely long.
 fn not_merely_long(source: &str) -> Vec<String> {
-    let others = ignored(source).into_iter().filter(|(_, line)| !line.starts_with("#[ignore = \"long: "));
+    let others =
+        ignored(source).into_iter().filter(|(_, line)| !line.starts_with("#[ignore = \"long: "));
     others.map(|(function, _)| function).collect()
 }
 
@@ -33,7 +39,10 @@ fn not_merely_long(source: &str) -> Vec<String> {
 #[test]
 fn every_test_is_in_one_of_the_gates() {
     // This file speaks of the attribute.
-    let others = all_code().into_iter().filter(|source| !source.file.ends_with("tidy/gate.rs")).collect::<Vec<_>>();
+    let others = all_code()
+        .into_iter()
+        .filter(|source| !source.file.ends_with("tidy/gate.rs"))
+        .collect::<Vec<_>>();
     let found = others.iter().flat_map(|source| not_merely_long(&source.text)).collect::<Vec<_>>();
     assert_eq!(found, Vec::<String>::new());
     assert!(others.iter().any(|source| !ignored(&source.text).is_empty()));
@@ -41,18 +50,35 @@ fn every_test_is_in_one_of_the_gates() {
     assert_eq!(not_merely_long(planted), ["both_modes_survive"]);
 
     let readme = read("README.md");
-    let commands = readme.lines().filter_map(|line| line.split_once("# the tests")).map(|(command, _)| command.trim());
+    let commands = readme
+        .lines()
+        .filter_map(|line| line.split_once("# the tests"))
+        .map(|(command, _)| command.trim());
     assert_eq!(commands.collect::<Vec<_>>(), ["cargo test"]);
     let gate = read(".ci/run");
-    assert!(gate.contains("# the tests") && !gate.contains("cargo test"), "the gate has commands of its own");
+    assert!(
+        gate.contains("# the tests") && !gate.contains("cargo test"),
+        "the gate has commands of its own"
+    );
 
     // `cargo test` runs the default members only.
     let manifest = read("Cargo.toml");
     let tested = manifest.lines().find(|line| line.starts_with("default-members")).unwrap();
-    for source in others.iter().filter(|source| source.text.contains("#[test]") || source.text.contains("::test]")) {
-        let package = source.file.ancestors().find(|dir| root().join(dir).join("Cargo.toml").exists()).unwrap();
+    for source in others
+        .iter()
+        .filter(|source| source.text.contains("#[test]") || source.text.contains("::test]"))
+    {
+        let package = source
+            .file
+            .ancestors()
+            .find(|dir| root().join(dir).join("Cargo.toml").exists())
+            .unwrap();
         let package = package.to_str().unwrap();
-        assert!(package.is_empty() || tested.contains(package), "no gate runs {}", source.file.display());
+        assert!(
+            package.is_empty() || tested.contains(package),
+            "no gate runs {}",
+            source.file.display()
+        );
     }
 }
 
@@ -93,7 +119,9 @@ fn dead_links<'a>(dir: &Path, text: &'a str) -> Vec<&'a str> {
     own.filter(|link| {
         let (file, heading) = link.split_once('#').unwrap_or((link, ""));
         let page = std::fs::read_to_string(dir.join(file)).unwrap_or_default();
-        !page.lines().any(|line| line.starts_with('#') && (heading.is_empty() || anchor(line) == heading))
+        !page
+            .lines()
+            .any(|line| line.starts_with('#') && (heading.is_empty() || anchor(line) == heading))
     })
     .collect()
 }
@@ -102,12 +130,21 @@ fn dead_links<'a>(dir: &Path, text: &'a str) -> Vec<&'a str> {
 fn links_between_pages_lead_somewhere() {
     let docs = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
     let docs = docs.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
-    let pages =
-        docs.chain(["README.md", "SECURITY.md", "benches/README.md"].map(|page| root().join(page))).collect::<Vec<_>>();
+    let pages = docs
+        .chain(["README.md", "SECURITY.md", "benches/README.md"].map(|page| root().join(page)))
+        .collect::<Vec<_>>();
     assert!(pages.len() > 8, "{pages:?}");
     for page in pages {
         let text = std::fs::read_to_string(&page).unwrap();
-        assert_eq!(dead_links(page.parent().unwrap(), &text), Vec::<&str>::new(), "{}", page.display());
+        assert_eq!(
+            dead_links(page.parent().unwrap(), &text),
+            Vec::<&str>::new(),
+            "{}",
+            page.display()
+        );
     }
-    assert_eq!(dead_links(root(), "[a](README.md#nothing) [b](docs/none.md) [c](docs/cli.md#locks)").len(), 2);
+    assert_eq!(
+        dead_links(root(), "[a](README.md#nothing) [b](docs/none.md) [c](docs/cli.md#locks)").len(),
+        2
+    );
 }

@@ -15,7 +15,9 @@ fn breaches(source: &Source) -> Vec<Breach> {
     let mut found = Vec::new();
     for (number, line) in code(source) {
         let used = forbidden.iter().filter(|word| line.contains(**word));
-        found.extend(used.map(|word| source.breach(number, format!("this file may not use {word}"))));
+        found.extend(
+            used.map(|word| source.breach(number, format!("this file may not use {word}"))),
+        );
     }
     found
 }

@@ -7,8 +7,17 @@ use std::path::Path;
 use super::{Breach, Source, assert_none, read, root};
 
 /// What users read or run. `src` is included because of the hints in error messages.
-const PLACES: &[&str] =
-    &["README.md", "CONTRIBUTING.md", "SECURITY.md", "benches", "clients", "deploy", "docs", "examples", "src"];
+const PLACES: &[&str] = &[
+    "README.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "benches",
+    "clients",
+    "deploy",
+    "docs",
+    "examples",
+    "src",
+];
 /// Directories in which package managers put the files of other projects.
 const GENERATED: &[&str] = &["target", "node_modules", "deps", "_build", ".venv"];
 /// This demonstration builds the program for its own run, and installs nothing.
@@ -20,10 +29,16 @@ fn text_files(path: &Path) -> Vec<Source> {
         return Vec::new();
     }
     if path.is_dir() {
-        return fs::read_dir(path).unwrap().flat_map(|entry| text_files(&entry.unwrap().path())).collect();
+        return fs::read_dir(path)
+            .unwrap()
+            .flat_map(|entry| text_files(&entry.unwrap().path()))
+            .collect();
     }
     let file = path.strip_prefix(root()).unwrap().to_owned();
-    String::from_utf8(fs::read(path).unwrap()).map(|text| Source { file, text }).into_iter().collect()
+    String::from_utf8(fs::read(path).unwrap())
+        .map(|text| Source { file, text })
+        .into_iter()
+        .collect()
 }
 
 /// Returns whether a command builds the program with another profile than `dist`. The command may
@@ -31,7 +46,8 @@ fn text_files(path: &Path) -> Vec<Source> {
 fn builds_slow_program(command: &str) -> bool {
     let words = command.split(|c: char| !c.is_alphanumeric() && !"-+.".contains(c));
     let words = words.filter(|word| !word.is_empty() && !word.starts_with('+')).collect::<Vec<_>>();
-    let builds = words.windows(2).any(|pair| matches!(pair, ["cargo", "install" | "build" | "rustc"]));
+    let builds =
+        words.windows(2).any(|pair| matches!(pair, ["cargo", "install" | "build" | "rustc"]));
     builds && !words.windows(2).any(|pair| pair == ["--profile", "dist"])
 }
 
@@ -39,7 +55,10 @@ fn breaches(source: &Source) -> Vec<Breach> {
     let mut found = Vec::new();
     for (number, line) in source.lines() {
         if line.split(['`', '#', ';', '&', '|']).any(builds_slow_program) {
-            found.push(source.breach(number, "add --profile dist on this line, or use cargo run to try things out"));
+            found.push(source.breach(
+                number,
+                "add --profile dist on this line, or use cargo run to try things out",
+            ));
         }
         if line.contains("release/quorate") || line.contains("debug/quorate") {
             found.push(source.breach(number, "users should take target/dist/quorate"));
@@ -64,7 +83,8 @@ fn the_dist_profile_fully_optimises_every_crate() {
         let table = rest.lines().take_while(|line| !line.starts_with('['));
         table.filter_map(|line| line.split_once(" = ")).collect::<Vec<_>>()
     };
-    let undone = overrides("release").into_iter().map(|(package, _)| (package, "{ opt-level = 3 }"));
+    let undone =
+        overrides("release").into_iter().map(|(package, _)| (package, "{ opt-level = 3 }"));
     assert_eq!(overrides("dist"), undone.collect::<Vec<_>>());
     assert!(!manifest.contains("[profile.release.package."), "keep all overrides in one table");
 }
@@ -82,8 +102,11 @@ fn slow_installations_are_detected() {
     for text in slow {
         assert_eq!(count(text), 1, "{text}");
     }
-    for text in ["cargo install --profile=dist --path .", "cargo run --release -- dev", "target/release-files/quorate"]
-    {
+    for text in [
+        "cargo install --profile=dist --path .",
+        "cargo run --release -- dev",
+        "target/release-files/quorate",
+    ] {
         assert_eq!(count(text), 0, "{text}");
     }
 }

@@ -20,8 +20,14 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("agent/metrics", &[]),
     ("agent/dns", &["config", "listener", "metrics", "catalog"]),
     ("agent/registrations", &["budget", "config", "metrics", "health", "catalog"]),
-    ("agent/consul", &["budget", "config", "index", "listener", "metrics", "health", "catalog", "registrations"]),
-    ("agent/agent", &["budget", "listener", "config", "metrics", "catalog", "registrations", "dns", "consul"]),
+    (
+        "agent/consul",
+        &["budget", "config", "index", "listener", "metrics", "health", "catalog", "registrations"],
+    ),
+    (
+        "agent/agent",
+        &["budget", "listener", "config", "metrics", "catalog", "registrations", "dns", "consul"],
+    ),
     ("server/registry", &[]),
     ("server/cluster", &["registry"]),
     ("server/messages", &["registry"]),
@@ -36,18 +42,34 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/world", &["panics"]),
     ("server/net", &["panics", "world"]),
     ("server/gossip", &["budget", "room", "registry", "cluster", "feed", "net", "panics", "world"]),
-    ("server/raft", &["budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "world", "flaws"]),
+    (
+        "server/raft",
+        &[
+            "budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "world",
+            "flaws",
+        ],
+    ),
     ("server/delivery", &["registry", "messages", "net"]),
     ("server/service", &["budget", "registry", "messages", "cluster", "metrics"]),
     (
         "server/http",
-        &["budget", "registry", "messages", "cluster", "service", "metrics", "panics", "live_page", "world"],
+        &[
+            "budget",
+            "registry",
+            "messages",
+            "cluster",
+            "service",
+            "metrics",
+            "panics",
+            "live_page",
+            "world",
+        ],
     ),
     (
         "server/node",
         &[
-            "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "service",
-            "http", "panics", "world", "budget", "room", "flaws",
+            "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft",
+            "delivery", "service", "http", "panics", "world", "budget", "room", "flaws",
         ],
     ),
     ("check/call", &[]),
@@ -79,19 +101,47 @@ const FLAT: &[&str] = &["gossip", "client", "cli", "main", "patches", "process"]
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ("api/", IO, "it has no I/O"),
     ("server/raft/table/", IO, "replicas would differ if anything but the log decided"),
-    ("server/raft/election/machine.rs", &["async", "::now", ".elapsed()", "World"], "its driver does the I/O"),
-    ("server/raft/state_machine.rs", CLOCKS, "replicas would differ if anything but the log decided"),
+    (
+        "server/raft/election/machine.rs",
+        &["async", "::now", ".elapsed()", "World"],
+        "its driver does the I/O",
+    ),
+    (
+        "server/raft/state_machine.rs",
+        CLOCKS,
+        "replicas would differ if anything but the log decided",
+    ),
     ("server/http/", UNCHECKED, "a route calls the service, which checks the caller"),
     ("referee/run/", CLIENT, "only a system knows how it is called"),
     ("referee/analysis/", CLIENT, "only a system knows how it is called"),
-    ("referee/systems/", &["quorate_client::Client"], "a client that records a history never retries"),
+    (
+        "referee/systems/",
+        &["quorate_client::Client"],
+        "a client that records a history never retries",
+    ),
 ];
-pub const IO: &[&str] =
-    &["tokio::", "axum::", "sled::", "openraft::", "rand::", "SystemTime", "Instant", "std::fs", "std::net"];
+pub const IO: &[&str] = &[
+    "tokio::",
+    "axum::",
+    "sled::",
+    "openraft::",
+    "rand::",
+    "SystemTime",
+    "Instant",
+    "std::fs",
+    "std::net",
+];
 const CLOCKS: &[&str] = &["SystemTime", "wall_ms", "rand::"];
 /// The parts of a node that check no permission, and the ways to make up a caller.
-const UNCHECKED: &[&str] =
-    &["Registry", "Messaging", "dyn Cluster", "Backends", "CommandOptions", "Principal::with", "Credentials"];
+const UNCHECKED: &[&str] = &[
+    "Registry",
+    "Messaging",
+    "dyn Cluster",
+    "Backends",
+    "CommandOptions",
+    "Principal::with",
+    "Credentials",
+];
 const CLIENT: &[&str] = &["quorate_client"];
 
 /// The files that import each other in a cycle, and why no type can simply move to end it.
@@ -130,13 +180,18 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
 /// Returns the lines of a file that are code, up to its tests.
 pub fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
     let lines = source.lines().take_while(|(_, line)| *line != "mod tests {");
-    lines.map(|(number, line)| (number, line.trim_start())).filter(|(_, line)| !line.starts_with("//"))
+    lines
+        .map(|(number, line)| (number, line.trim_start()))
+        .filter(|(_, line)| !line.starts_with("//"))
 }
 
 fn breaches(source: &Source) -> Vec<Breach> {
     let (directory, module) = module_of(source);
-    let Some(layer) = module.first().filter(|_| !FLAT.contains(&directory.as_str())) else { return Vec::new() };
-    let layer_named = |name: &str| LAYERS.iter().find(|(known, _)| *known == format!("{directory}/{name}"));
+    let Some(layer) = module.first().filter(|_| !FLAT.contains(&directory.as_str())) else {
+        return Vec::new();
+    };
+    let layer_named =
+        |name: &str| LAYERS.iter().find(|(known, _)| *known == format!("{directory}/{name}"));
     let Some((_, allowed)) = layer_named(layer) else {
         return vec![source.breach(0, format!("{layer} is no layer: see docs/architecture.md"))];
     };
@@ -147,10 +202,15 @@ fn breaches(source: &Source) -> Vec<Breach> {
         if code.contains("crate::{") || code.contains("crate::*") {
             breach(number, "import each layer in a line of its own".to_owned());
         }
-        if ["cfg(feature", "cfg(any(feature", "cfg(all(feature"].iter().any(|cfg| code.contains(cfg))
+        if ["cfg(feature", "cfg(any(feature", "cfg(all(feature"]
+            .iter()
+            .any(|cfg| code.contains(cfg))
             && !code.contains("\"flaws\"")
         {
-            breach(number, "only lib.rs and the command line depend on features other than flaws".to_owned());
+            breach(
+                number,
+                "only lib.rs and the command line depend on features other than flaws".to_owned(),
+            );
         }
         for path in paths(code, &module) {
             let target = path.split("::").next().unwrap_or_default();
@@ -158,7 +218,9 @@ fn breaches(source: &Source) -> Vec<Breach> {
                 breach(number, format!("{layer} may not import {target}"));
             }
         }
-        for (prefix, words, why) in FORBIDDEN_WORDS.iter().filter(|(prefix, ..)| file.starts_with(prefix)) {
+        for (prefix, words, why) in
+            FORBIDDEN_WORDS.iter().filter(|(prefix, ..)| file.starts_with(prefix))
+        {
             for word in words.iter().filter(|word| code.contains(**word)) {
                 breach(number, format!("{prefix} may not use {word}: {why}"));
             }
@@ -170,15 +232,22 @@ fn breaches(source: &Source) -> Vec<Breach> {
 /// Returns the sets of files that import each other in a cycle, by their paths below `src`.
 fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
     // A directory's `mod.rs` names all of its files.
-    let files = sources.iter().filter(|source| !source.file.ends_with("mod.rs") && !source.file.ends_with("lib.rs"));
+    let files = sources
+        .iter()
+        .filter(|source| !source.file.ends_with("mod.rs") && !source.file.ends_with("lib.rs"));
     let files = files.map(|source| (module_of(source), source)).collect::<Vec<_>>();
-    let name = |source: &Source| source.file.strip_prefix("src").unwrap().with_extension("").display().to_string();
+    let name = |source: &Source| {
+        source.file.strip_prefix("src").unwrap().with_extension("").display().to_string()
+    };
     let mut imports = BTreeMap::new();
     for ((directory, module), source) in &files {
         let paths = code(source).flat_map(|(_, code)| paths(code, module)).collect::<Vec<_>>();
-        let uses = |other: &str| paths.iter().any(|path| path == other || path.starts_with(&format!("{other}::")));
-        let used =
-            files.iter().filter(|((of, other), _)| of == directory && other != module && uses(&other.join("::")));
+        let uses = |other: &str| {
+            paths.iter().any(|path| path == other || path.starts_with(&format!("{other}::")))
+        };
+        let used = files.iter().filter(|((of, other), _)| {
+            of == directory && other != module && uses(&other.join("::"))
+        });
         imports.insert(name(source), used.map(|(_, source)| name(source)).collect::<Vec<_>>());
     }
     let reached_from = |file: &String| {
@@ -190,8 +259,9 @@ fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
         reached
     };
     let reached = imports.keys().map(|file| (file, reached_from(file))).collect::<BTreeMap<_, _>>();
-    let cycle_of =
-        |file: &String| reached[file].iter().filter(|other| reached[other].contains(file)).cloned().collect();
+    let cycle_of = |file: &String| {
+        reached[file].iter().filter(|other| reached[other].contains(file)).cloned().collect()
+    };
     imports.keys().map(cycle_of).filter(|cycle: &Vec<String>| !cycle.is_empty()).collect()
 }
 
@@ -205,8 +275,12 @@ pub fn dependencies(lock: &str, package: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut open = vec![package.to_owned()];
     while let Some(next) = open.pop() {
-        let sections = lock.split("[[package]]\n").filter(|section| section.starts_with(&format!("name = \"{next}\"")));
-        let names = sections.flat_map(str::lines).filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next());
+        let sections = lock
+            .split("[[package]]\n")
+            .filter(|section| section.starts_with(&format!("name = \"{next}\"")));
+        let names = sections
+            .flat_map(str::lines)
+            .filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next());
         open.extend(names.filter(|name| found.insert((*name).to_owned())).map(str::to_owned));
     }
     found
@@ -226,7 +300,9 @@ fn neither_client_nor_referee_needs_the_server_or_its_libraries() {
 
 #[test]
 fn files_import_each_other_only_in_the_known_cycles() {
-    let known = KNOWN_CYCLES.iter().map(|(files, _)| files.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let known = KNOWN_CYCLES
+        .iter()
+        .map(|(files, _)| files.iter().map(ToString::to_string).collect::<Vec<_>>());
     assert_eq!(cycles(&product_sources("src")), known.collect());
 }
 
@@ -257,7 +333,8 @@ fn a_planted_breach_is_found() {
         ("referee/systems/nodes.rs", "use quorate_client::Client;"),
     ];
     for (file, line) in planted {
-        let found = breaches(&Source::new(&format!("src/{file}"), &format!("//! A file.\n{line}\n")));
+        let found =
+            breaches(&Source::new(&format!("src/{file}"), &format!("//! A file.\n{line}\n")));
         assert!(!found.is_empty(), "{file}: {line} was not found");
     }
     let allowed = [
@@ -272,8 +349,12 @@ fn a_planted_breach_is_found() {
     }
     let files = ["use super::b::B;", "use super::c::C;", "use crate::gossip::b;", ""];
     let files = files.iter().zip(["a", "b", "c", "d"]);
-    let files =
-        files.map(|(text, name)| Source::new(&format!("src/server/gossip/{name}.rs"), text)).collect::<Vec<_>>();
-    assert_eq!(cycles(&files), [vec!["server/gossip/b".to_owned(), "server/gossip/c".to_owned()]].into());
+    let files = files
+        .map(|(text, name)| Source::new(&format!("src/server/gossip/{name}.rs"), text))
+        .collect::<Vec<_>>();
+    assert_eq!(
+        cycles(&files),
+        [vec!["server/gossip/b".to_owned(), "server/gossip/c".to_owned()]].into()
+    );
     assert_eq!(cycles(&files[..1]), BTreeSet::new());
 }

@@ -78,7 +78,9 @@ pub fn product_sources(dir: &str) -> Vec<Source> {
 
 /// Fails with one line for each breach.
 pub fn assert_none(breaches: Vec<Breach>) {
-    let lines = breaches.iter().map(|breach| format!("{}:{}: {}", breach.file.display(), breach.line, breach.what));
+    let lines = breaches
+        .iter()
+        .map(|breach| format!("{}:{}: {}", breach.file.display(), breach.line, breach.what));
     let lines = lines.collect::<Vec<_>>();
     assert!(lines.is_empty(), "\n{}", lines.join("\n"));
 }

@@ -68,7 +68,9 @@ fn breaches(source: &Source, rules: &BTreeSet<String>) -> Vec<Breach> {
             found.push(source.breach(number, format!("{word} in a name: say {instead}")));
         }
         if comment_words(line).any(|word| word.eq_ignore_ascii_case("told")) {
-            found.push(source.breach(number, "told in a comment: say notified, received or reported"));
+            found.push(
+                source.breach(number, "told in a comment: say notified, received or reported"),
+            );
         }
     }
     found
@@ -118,8 +120,14 @@ fn defined_twice(sources: &[Source]) -> Vec<Breach> {
         }
     }
     let twice = places.into_iter().filter(|(_, places)| places.len() > 1);
-    let breach = |name, (source, number): &(&Source, usize)| source.breach(*number, format!("{name} is defined twice"));
-    twice.flat_map(|(name, places)| places.iter().map(|place| breach(name, place)).collect::<Vec<_>>()).collect()
+    let breach = |name, (source, number): &(&Source, usize)| {
+        source.breach(*number, format!("{name} is defined twice"))
+    };
+    twice
+        .flat_map(|(name, places)| {
+            places.iter().map(|place| breach(name, place)).collect::<Vec<_>>()
+        })
+        .collect()
 }
 
 /// Returns the paths below `src` that a page names.
@@ -130,12 +138,14 @@ fn named_paths(page: &str) -> impl Iterator<Item = &str> {
 /// Returns the rules that a line cites, as in "protocol A5".
 fn cited(line: &str) -> impl Iterator<Item = &str> {
     let after = line.split("protocol ").skip(1);
-    after.map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric()).next().unwrap_or_default()).filter(|word| {
-        let (letter, number) = word.split_at(word.len().min(1));
-        matches!(letter, "A" | "C" | "G" | "H" | "S" | "T")
-            && !number.is_empty()
-            && number.bytes().all(|byte| byte.is_ascii_digit())
-    })
+    after
+        .map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric()).next().unwrap_or_default())
+        .filter(|word| {
+            let (letter, number) = word.split_at(word.len().min(1));
+            matches!(letter, "A" | "C" | "G" | "H" | "S" | "T")
+                && !number.is_empty()
+                && number.bytes().all(|byte| byte.is_ascii_digit())
+        })
 }
 
 /// Returns the rules that the protocol has: each begins a paragraph in bold, with its number.
@@ -156,7 +166,9 @@ fn every_file_keeps_the_rules() {
 
 #[test]
 fn public_types_have_names_of_their_own_in_each_crate() {
-    for directory in ["src/api", "src/gossip", "src/client", "src/server", "src/check", "src/referee", "src/cli"] {
+    for directory in
+        ["src/api", "src/gossip", "src/client", "src/server", "src/check", "src/referee", "src/cli"]
+    {
         assert_none(defined_twice(&product_sources(directory)));
     }
 }
@@ -165,9 +177,14 @@ fn public_types_have_names_of_their_own_in_each_crate() {
 /// peers and watchers get what is new. Parts that borrow only what they change do the work.
 #[test]
 fn the_gossip_core_has_one_file() {
-    let others = sources("src/gossip").into_iter().filter(|source| !source.file.ends_with("gossip/core.rs"));
-    let implement = |source: &Source| source.lines().any(|(_, line)| line.starts_with("impl Core "));
-    assert_eq!(others.filter(implement).map(|source| source.file).collect::<Vec<_>>(), Vec::<PathBuf>::new());
+    let others =
+        sources("src/gossip").into_iter().filter(|source| !source.file.ends_with("gossip/core.rs"));
+    let implement =
+        |source: &Source| source.lines().any(|(_, line)| line.starts_with("impl Core "));
+    assert_eq!(
+        others.filter(implement).map(|source| source.file).collect::<Vec<_>>(),
+        Vec::<PathBuf>::new()
+    );
 }
 
 #[test]
@@ -179,7 +196,8 @@ fn the_architecture_page_names_every_directory_and_only_files_that_exist() {
     let parents = ["src", "src/api", "src/server", "src/check", "src/referee"];
     let entries = parents.iter().flat_map(|parent| fs::read_dir(root().join(parent)).unwrap());
     let directories = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
-    let names = directories.map(|path| format!("{}/", path.strip_prefix(root()).unwrap().display()));
+    let names =
+        directories.map(|path| format!("{}/", path.strip_prefix(root()).unwrap().display()));
     let missing = names.filter(|name| !named.contains(name.as_str())).collect::<Vec<_>>();
     assert_eq!(missing, Vec::<String>::new(), "the page does not name these");
 }
@@ -195,7 +213,9 @@ fn no_page_defines_a_javascript_function_twice() {
             let script = fs::read_to_string(root().join(page).with_file_name(module)).unwrap();
             for line in script.lines() {
                 let line = line.trim_start_matches("export ").trim_start_matches("async ");
-                if let Some((name, _)) = line.strip_prefix("function ").and_then(|rest| rest.split_once('(')) {
+                if let Some((name, _)) =
+                    line.strip_prefix("function ").and_then(|rest| rest.split_once('('))
+                {
                     assert!(names.insert(name.to_owned()), "{module} defines {name} again");
                 }
             }
@@ -212,9 +232,16 @@ fn planted_breaches_are_found() {
     assert_eq!(count("// see protocol A9"), 1);
     assert_eq!(count(&"let x = 1;\n".repeat(701)), 1);
     assert_eq!(count(&format!("    // {}", "w".repeat(COMMENT_COLUMNS_MAX))), 1);
-    assert_eq!((count("fn is_told(x: ToldTwice)"), count("let untold = \"told\"; // untold")), (2, 0));
+    assert_eq!(
+        (count("fn is_told(x: ToldTwice)"), count("let untold = \"told\"; // untold")),
+        (2, 0)
+    );
     assert_eq!((count("/// Told twice."), count("let x = 1; // The watcher was told.")), (1, 1));
-    let twice = ["pub struct Lease;", "pub enum Lease {", "pub struct Error;", "pub type Error = ();"];
+    let twice =
+        ["pub struct Lease;", "pub enum Lease {", "pub struct Error;", "pub type Error = ();"];
     let files = ["src/a.rs", "src/b.rs", "src/a.rs", "src/b.rs"].iter().zip(twice);
-    assert_eq!(defined_twice(&files.map(|(file, text)| Source::new(file, text)).collect::<Vec<_>>()).len(), 2);
+    assert_eq!(
+        defined_twice(&files.map(|(file, text)| Source::new(file, text)).collect::<Vec<_>>()).len(),
+        2
+    );
 }

@@ -51,8 +51,14 @@ pub enum Work {
 }
 
 pub enum Connection {
-    Http { sender: http1::SendRequest<Full<Bytes>>, driver: Box<http1::Connection<TokioIo<TcpStream>, Full<Bytes>>> },
-    Grpc { sender: h2::client::SendRequest<Bytes>, driver: Box<h2::client::Connection<TcpStream>> },
+    Http {
+        sender: http1::SendRequest<Full<Bytes>>,
+        driver: Box<http1::Connection<TokioIo<TcpStream>, Full<Bytes>>>,
+    },
+    Grpc {
+        sender: h2::client::SendRequest<Bytes>,
+        driver: Box<h2::client::Connection<TcpStream>>,
+    },
     ZooKeeper(Session),
 }
 
@@ -94,7 +100,8 @@ impl Connection {
             Self::Http { sender, driver } => driven(driver, http_batch(sender, mode, names)).await,
             Self::Grpc { sender, driver } => {
                 let puts = names.iter().map(|name| field(SUCCESS, &put(name.as_bytes())));
-                driven(driver, grpc(sender, "Txn", &puts.collect::<Vec<_>>().concat(), SUCCEEDED)).await
+                driven(driver, grpc(sender, "Txn", &puts.collect::<Vec<_>>().concat(), SUCCEEDED))
+                    .await
             }
             Self::ZooKeeper(session) => {
                 let nodes = names.iter().map(|name| create_node(name)).collect();
@@ -105,8 +112,13 @@ impl Connection {
 }
 
 /// Sends one HTTP request on a new connection, and parses the response.
-pub async fn fetch_json(node: SocketAddr, request: request::Builder, body: &str) -> anyhow::Result<serde_json::Value> {
-    let (mut sender, driver) = http1::handshake(TokioIo::new(TcpStream::connect(node).await?)).await?;
+pub async fn fetch_json(
+    node: SocketAddr,
+    request: request::Builder,
+    body: &str,
+) -> anyhow::Result<serde_json::Value> {
+    let (mut sender, driver) =
+        http1::handshake(TokioIo::new(TcpStream::connect(node).await?)).await?;
     let response = driven(driver, ask_http(&mut sender, request, body.to_owned(), 200)).await?;
     Ok(serde_json::from_str(&response)?)
 }
@@ -135,7 +147,12 @@ async fn driven<T, E>(
     }
 }
 
-async fn http(sender: &mut http1::SendRequest<Full<Bytes>>, mode: Mode, work: Work, name: &str) -> anyhow::Result<()> {
+async fn http(
+    sender: &mut http1::SendRequest<Full<Bytes>>,
+    mode: Mode,
+    work: Work,
+    name: &str,
+) -> anyhow::Result<()> {
     let path = format!("/v1/{mode}/names/{name}");
     let (request, body, expected) = match work {
         Work::Register => (Request::put(path), format!("{{\"owner\":\"{OWNER}\"}}"), 201),
@@ -146,10 +163,17 @@ async fn http(sender: &mut http1::SendRequest<Full<Bytes>>, mode: Mode, work: Wo
     Ok(())
 }
 
-async fn http_batch(sender: &mut http1::SendRequest<Full<Bytes>>, mode: Mode, names: &[String]) -> anyhow::Result<()> {
+async fn http_batch(
+    sender: &mut http1::SendRequest<Full<Bytes>>,
+    mode: Mode,
+    names: &[String],
+) -> anyhow::Result<()> {
     let command = |name| format!("{{\"register\":{{\"name\":\"{name}\",\"owner\":\"{OWNER}\"}}}}");
-    let body = format!("{{\"commands\":[{}]}}", names.iter().map(command).collect::<Vec<_>>().join(","));
-    let answer = ask_http(sender, Request::post(format!("/v1/{mode}/batch?timeout_ms=30000")), body, 200).await?;
+    let body =
+        format!("{{\"commands\":[{}]}}", names.iter().map(command).collect::<Vec<_>>().join(","));
+    let answer =
+        ask_http(sender, Request::post(format!("/v1/{mode}/batch?timeout_ms=30000")), body, 200)
+            .await?;
     let registered = answer.matches("\"status\":201").count();
     ensure!(registered == names.len(), "{registered} of {} names were registered", names.len());
     Ok(())
@@ -178,7 +202,8 @@ async fn grpc(
     expected: u8,
 ) -> anyhow::Result<()> {
     let request = Request::post(format!("http://etcd/etcdserverpb.KV/{method}"));
-    let request = request.header(CONTENT_TYPE, "application/grpc").header(TE, "trailers").body(())?;
+    let request =
+        request.header(CONTENT_TYPE, "application/grpc").header(TE, "trailers").body(())?;
     let (answer, mut body) = sender.send_request(request, false)?;
     // The gRPC prefix: not compressed, then the length.
     let frame = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), message].concat();
@@ -192,7 +217,9 @@ async fn grpc(
     }
     let trailers = answer.trailers().await?;
     let header_len = received.get(6).copied().unwrap_or_default();
-    let found = received.get(7 + usize::from(header_len)..).is_some_and(|rest| rest.first() == Some(&expected));
+    let found = received
+        .get(7 + usize::from(header_len)..)
+        .is_some_and(|rest| rest.first() == Some(&expected));
     ensure!(found, "no success: {trailers:?}");
     Ok(())
 }

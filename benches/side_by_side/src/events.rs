@@ -65,11 +65,13 @@ impl EventStream {
     /// present state. etcd ignores `mode`.
     pub async fn open(kind: Kind, mode: Mode, node: SocketAddr) -> anyhow::Result<Self> {
         let socket = TcpStream::connect(node).await?;
-        let mut stream = Self { kind, mode, node, socket, received: BytesMut::new(), search: Search::new() };
+        let mut stream =
+            Self { kind, mode, node, socket, received: BytesMut::new(), search: Search::new() };
         if kind == Kind::Etcd {
             stream.socket.write_all(&etcd_request()).await?;
         } else {
-            let path = format!("/v1/{mode}/watch?name_prefix={PREFIX}&initial=true&timeout_ms=30000");
+            let path =
+                format!("/v1/{mode}/watch?name_prefix={PREFIX}&initial=true&timeout_ms=30000");
             let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
             stream.socket.write_all(request.as_bytes()).await?;
             stream.read_http_head().await?;
@@ -100,7 +102,10 @@ impl EventStream {
 
     async fn read(&mut self) -> anyhow::Result<()> {
         self.received.reserve(READ_BYTES);
-        ensure!(self.socket.read_buf(&mut self.received).await? > 0, "the node closed the connection");
+        ensure!(
+            self.socket.read_buf(&mut self.received).await? > 0,
+            "the node closed the connection"
+        );
         Ok(())
     }
 
@@ -109,7 +114,11 @@ impl EventStream {
             self.read().await?;
             if let Some(len) = self.received.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
                 let head = self.received.split_to(len + 4);
-                ensure!(head.starts_with(b"HTTP/1.1 200"), "no watch: {}", String::from_utf8_lossy(&head));
+                ensure!(
+                    head.starts_with(b"HTTP/1.1 200"),
+                    "no watch: {}",
+                    String::from_utf8_lossy(&head)
+                );
                 return Ok(());
             }
         }
@@ -168,7 +177,8 @@ impl Search {
 /// Returns the data and the whole length of the first HTTP/1.1 chunk, if it is complete.
 fn first_chunk(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
     let Some(digits) = bytes.iter().position(|byte| *byte == b'\r') else { return Ok(None) };
-    let len = usize::from_str_radix(str::from_utf8(&bytes[..digits])?, 16).context("the length of a chunk")?;
+    let len = usize::from_str_radix(str::from_utf8(&bytes[..digits])?, 16)
+        .context("the length of a chunk")?;
     ensure!(len > 0, "the node ended the watch");
     // Both the length and the data end with CR LF.
     let start = digits + 2;
@@ -179,7 +189,9 @@ fn first_chunk(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
 /// Returns the data and the whole length of the first HTTP/2 frame, if it is complete. Settings and
 /// pings get no reply: etcd does not wait for one.
 fn first_frame(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
-    let Some(&[high, middle, low, frame_type, ..]) = bytes.first_chunk::<FRAME_HEAD_LEN>() else { return Ok(None) };
+    let Some(&[high, middle, low, frame_type, ..]) = bytes.first_chunk::<FRAME_HEAD_LEN>() else {
+        return Ok(None);
+    };
     let len = FRAME_HEAD_LEN + u32::from_be_bytes([0, high, middle, low]) as usize;
     let Some(content) = bytes.get(FRAME_HEAD_LEN..len) else { return Ok(None) };
     match frame_type {
@@ -207,7 +219,12 @@ fn etcd_request() -> Vec<u8> {
     let message = field(CREATE_REQUEST, &range);
     [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
-        frame(SETTINGS, 0, 0, &[&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &WINDOW.to_be_bytes()].concat()),
+        frame(
+            SETTINGS,
+            0,
+            0,
+            &[&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &WINDOW.to_be_bytes()].concat(),
+        ),
         frame(WINDOW_UPDATE, 0, 0, &WINDOW.to_be_bytes()),
         frame(HEADERS, END_HEADERS, 1, &headers.concat()),
         // The gRPC prefix: not compressed, then the length.
@@ -217,5 +234,11 @@ fn etcd_request() -> Vec<u8> {
 }
 
 fn frame(frame_type: u8, flags: u8, stream: u32, content: &[u8]) -> Vec<u8> {
-    [&(content.len() as u32).to_be_bytes()[1..], &[frame_type, flags], &stream.to_be_bytes(), content].concat()
+    [
+        &(content.len() as u32).to_be_bytes()[1..],
+        &[frame_type, flags],
+        &stream.to_be_bytes(),
+        content,
+    ]
+    .concat()
 }

@@ -12,14 +12,19 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
 /// A response that is as long as those of a real registry.
-const ENTRY: &str = r#"{"name":"service-0000000000000000","owner":"10.0.0.5:4000","meta":{},"lease":null,"token":"1","revision":"1","node":1,"registered_at":"2026-12-17T11:17:04.102Z"}"#;
+const ENTRY: &str = concat!(
+    r#"{"name":"service-0000000000000000","owner":"10.0.0.5:4000","meta":{},"lease":null,"#,
+    r#""token":"1","revision":"1","node":1,"registered_at":"2026-12-17T11:17:04.102Z"}"#,
+);
 
 pub async fn serve(at: SocketAddr) -> anyhow::Result<()> {
     let listener = TcpListener::bind(at).await?;
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(respond)));
+        tokio::spawn(
+            http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(respond)),
+        );
     }
 }
 

@@ -56,13 +56,22 @@ struct Args {
     #[arg(long)]
     requests_only: bool,
     /// The duration of one measurement.
-    #[arg(long = "seconds", value_name = "SECONDS", default_value = "2", value_parser = parse_seconds)]
+    #[arg(
+        long = "seconds",
+        value_name = "SECONDS",
+        default_value = "2",
+        value_parser = parse_seconds
+    )]
     time: Duration,
     /// How often registrations, lookups and failovers are measured. The median is reported.
     #[arg(long, default_value = "3")]
     rounds: NonZeroUsize,
     /// The number of names in the large registry.
-    #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(FIRST_NAMES..))]
+    #[arg(
+        long,
+        default_value_t = 500_000,
+        value_parser = clap::value_parser!(u64).range(FIRST_NAMES..)
+    )]
     names: u64,
     /// How long ZooKeeper is under load before it is measured, so that its JVMs compile its code.
     #[arg(long, value_name = "SECONDS", default_value = "45", value_parser = parse_seconds)]
@@ -124,7 +133,10 @@ fn check_builds(quorate: &Path) -> anyhow::Result<()> {
     const HINT: &str = "use benches/side_by_side/run";
     let is_optimised = env!("OPT_LEVEL") == "3" && !cfg!(debug_assertions);
     ensure!(is_optimised, "--write needs an optimised load generator: {HINT}");
-    ensure!(quorate.ends_with("dist/quorate"), "--write needs the program of the profile `dist`: {HINT}");
+    ensure!(
+        quorate.ends_with("dist/quorate"),
+        "--write needs the program of the profile `dist`: {HINT}"
+    );
 
     // `cargo test --profile dist` leaves a test build at the same path. Every build rejects this
     // flag, but a test build gives another reason.
@@ -146,7 +158,9 @@ fn choose_systems(args: &Args) -> anyhow::Result<Vec<System>> {
         System::new("ZooKeeper", Kind::ZooKeeper, "java"),
         System::new("HTTP alone", Kind::Floor, std::env::current_exe()?),
     ];
-    candidates.extend(args.baseline.iter().map(|program| System::new("baseline cp", Kind::Quorate, program)));
+    candidates.extend(
+        args.baseline.iter().map(|program| System::new("baseline cp", Kind::Quorate, program)),
+    );
     candidates.retain(|system| args.only.is_empty() || args.only.contains(&system.kind));
 
     let mut systems = Vec::new();

@@ -45,7 +45,8 @@ pub struct Page {
 
 impl Page {
     pub fn prepare(systems: &[System]) -> anyhow::Result<Self> {
-        let instructions = instruction_table().with_context(|| format!("cannot read {INSTRUCTIONS}"))?;
+        let instructions =
+            instruction_table().with_context(|| format!("cannot read {INSTRUCTIONS}"))?;
         Ok(Self { setup: describe_setup(systems)?, instructions })
     }
 
@@ -98,7 +99,9 @@ fn bar_group(report: &Report, row @ (workload, metric): Row) -> BarGroup {
 
 /// Says what is measured, when, and on which machine.
 fn describe_setup(systems: &[System]) -> anyhow::Result<String> {
-    let version = |kind| systems.iter().find(|system| system.kind == kind).context("a system is missing")?.version();
+    let version = |kind| {
+        systems.iter().find(|system| system.kind == kind).context("a system is missing")?.version()
+    };
     let quorate = version(Kind::Quorate)?;
     let etcd = version(Kind::Etcd)?;
     let zookeeper = version(Kind::ZooKeeper)?;
@@ -109,25 +112,32 @@ fn describe_setup(systems: &[System]) -> anyhow::Result<String> {
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let model = model.map_or("unknown model", |(_, model)| model);
     let cores = std::thread::available_parallelism()?;
-    let gibibytes = number_of(&fs::read_to_string("/proc/meminfo")?, "MemTotal")? as f64 / 1024.0 / 1024.0;
+    let gibibytes =
+        number_of(&fs::read_to_string("/proc/meminfo")?, "MemTotal")? as f64 / 1024.0 / 1024.0;
     let kernel = first_line("uname", &["--kernel-release"])?;
     Ok(format!(
-        "One run on {date} measured Quorate {quorate} (commit `{commit}`, profile `dist`), etcd {etcd} and \
-         ZooKeeper {zookeeper}.\nThe machine had {cores} cores ({model}), {gibibytes:.0} GiB of memory and \
-         Linux {kernel}."
+        "One run on {date} measured Quorate {quorate} (commit `{commit}`, profile `dist`), etcd \
+         {etcd} and ZooKeeper {zookeeper}.\n\
+         The machine had {cores} cores ({model}), {gibibytes:.0} GiB of memory and Linux {kernel}."
     ))
 }
 
 fn instruction_table() -> anyhow::Result<String> {
-    let recorded: BTreeMap<String, BTreeMap<String, f64>> = serde_json::from_slice(&fs::read(INSTRUCTIONS)?)?;
+    let recorded: BTreeMap<String, BTreeMap<String, f64>> =
+        serde_json::from_slice(&fs::read(INSTRUCTIONS)?)?;
     let mut recorded = Vec::from_iter(recorded);
     // A name is a system and an operation. Equal operations are listed together.
     recorded.sort_by_key(|(name, _)| name.rsplit(' ').next().map(str::to_owned));
 
     let mut table = "| | instructions | allocations |\n|---|--:|--:|\n".to_owned();
     for (name, counts) in recorded {
-        let count = |field| counts.get(field).copied().with_context(|| format!("{name} has no {field}"));
-        table += &format!("| {name} | {} | {:.1} |\n", short(count("instructions")?), count("allocations")?);
+        let count =
+            |field| counts.get(field).copied().with_context(|| format!("{name} has no {field}"));
+        table += &format!(
+            "| {name} | {} | {:.1} |\n",
+            short(count("instructions")?),
+            count("allocations")?
+        );
     }
     Ok(table)
 }

@@ -38,8 +38,9 @@ pub fn draw(groups: &[BarGroup]) -> String {
     let width = 2.0 * GROUP.0;
     let height = groups.len().div_ceil(2) as f64 * GROUP.1;
     let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\" \
-         height=\"{height}\">\n<style>{STYLE}</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n"
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" \
+         width=\"{width}\" height=\"{height}\">\n<style>{STYLE}</style>\n\
+         <rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n"
     );
     for (at, cell) in groups.iter().map(draw_group).enumerate() {
         let x = (at % 2) as f64 * GROUP.0;
@@ -52,7 +53,8 @@ pub fn draw(groups: &[BarGroup]) -> String {
 fn draw_group(group: &BarGroup) -> String {
     let (left, top, width_max, height) = BAR;
     let most = group.bars.iter().filter_map(|bar| bar.value).fold(f64::MIN_POSITIVE, f64::max);
-    let mut svg = text(16.0, 22.0, "what", &group.title) + &text(16.0, 39.0, "pale", &group.caption);
+    let mut svg =
+        text(16.0, 22.0, "what", &group.title) + &text(16.0, 39.0, "pale", &group.caption);
     for (at, bar) in group.bars.iter().enumerate() {
         let y = top + at as f64 * BAR_STEP;
         let width = bar.value.map_or(0.0, |value| width_max * value / most);
@@ -60,7 +62,8 @@ fn draw_group(group: &BarGroup) -> String {
         svg += &text(16.0, y + 12.0, "name", bar.name);
         let _ = writeln!(
             svg,
-            "<rect style=\"fill: var(--line{at})\" x=\"{left}\" y=\"{y}\" width=\"{width:.1}\" height=\"{height}\"/>"
+            "<rect style=\"fill: var(--line{at})\" x=\"{left}\" y=\"{y}\" width=\"{width:.1}\" \
+             height=\"{height}\"/>"
         );
         svg += &text(left + width + 6.0, y + 12.0, class, &bar.label);
     }

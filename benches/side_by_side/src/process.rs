@@ -121,10 +121,18 @@ pub fn number_of(text: &str, field: &str) -> anyhow::Result<u64> {
 }
 
 /// Runs a program, and returns the first line of its output.
-pub fn first_line(program: impl AsRef<OsStr>, args: &[impl AsRef<OsStr>]) -> anyhow::Result<String> {
+pub fn first_line(
+    program: impl AsRef<OsStr>,
+    args: &[impl AsRef<OsStr>],
+) -> anyhow::Result<String> {
     let name = program.as_ref().display();
-    let output = Command::new(&program).args(args).output().with_context(|| format!("cannot run {name}"))?;
-    ensure!(output.status.success(), "{name} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let output =
+        Command::new(&program).args(args).output().with_context(|| format!("cannot run {name}"))?;
+    ensure!(
+        output.status.success(),
+        "{name} failed: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(String::from_utf8(output.stdout)?.lines().next().unwrap_or_default().to_owned())
 }
 
@@ -133,7 +141,10 @@ pub fn free_addresses(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
     let random = RandomState::new().hash_one(()) as usize;
     let ports = PORTS.cycle().skip(random % PORTS.len()).take(PORTS.len());
     let addresses = ports.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-    let free = addresses.filter(|address| TcpListener::bind(address).is_ok()).take(count).collect::<Vec<_>>();
+    let free = addresses
+        .filter(|address| TcpListener::bind(address).is_ok())
+        .take(count)
+        .collect::<Vec<_>>();
     ensure!(free.len() == count, "there are not enough free ports");
     Ok(free)
 }

@@ -41,14 +41,28 @@ impl Display for Workload {
             Self::JustStarted => write!(f, "Just started"),
             Self::Failover => write!(f, "Writes after `kill -9` of the leader"),
             Self::LargeWrites { names } => {
-                write!(f, "{} names: registrations and deletions, {CLIENTS} clients", grouped(names))
+                write!(
+                    f,
+                    "{} names: registrations and deletions, {CLIENTS} clients",
+                    grouped(names)
+                )
             }
-            Self::LargeLookups { names } => write!(f, "{} names: lookups, {CLIENTS} clients", grouped(names)),
-            Self::Restart { names } => write!(f, "{} names: a follower that restarts", grouped(names)),
-            Self::FiveServerRegistrations => write!(f, "Five servers: registrations, {CLIENTS} clients"),
+            Self::LargeLookups { names } => {
+                write!(f, "{} names: lookups, {CLIENTS} clients", grouped(names))
+            }
+            Self::Restart { names } => {
+                write!(f, "{} names: a follower that restarts", grouped(names))
+            }
+            Self::FiveServerRegistrations => {
+                write!(f, "Five servers: registrations, {CLIENTS} clients")
+            }
             Self::FiveServerLookups => write!(f, "Five servers: lookups, {CLIENTS} clients"),
             Self::IdleWatchers => {
-                write!(f, "{} idle watchers: registrations, {CLIENTS} clients", grouped(IDLE_WATCHERS))
+                write!(
+                    f,
+                    "{} idle watchers: registrations, {CLIENTS} clients",
+                    grouped(IDLE_WATCHERS)
+                )
             }
         }
     }
@@ -121,7 +135,13 @@ pub struct Report {
 
 impl Report {
     pub fn new(systems: Vec<System>) -> Self {
-        Self { systems, rows: BTreeMap::new(), failed: Vec::new(), errors: String::new(), began: Instant::now() }
+        Self {
+            systems,
+            rows: BTreeMap::new(),
+            failed: Vec::new(),
+            errors: String::new(),
+            began: Instant::now(),
+        }
     }
 
     /// Records and prints the result of one measurement.
@@ -132,14 +152,29 @@ impl Report {
         };
         let mut shown = Vec::new();
         for (metric, value) in values {
-            self.rows.entry((workload, metric)).or_default().entry(system.name).or_default().push(value);
+            self.rows
+                .entry((workload, metric))
+                .or_default()
+                .entry(system.name)
+                .or_default()
+                .push(value);
             shown.push(format!("{}: {}", metric.label(), short(value)));
         }
-        eprintln!("[{} s] {}: {workload}: {}", self.began.elapsed().as_secs(), system.name, shown.join("; "));
+        eprintln!(
+            "[{} s] {}: {workload}: {}",
+            self.began.elapsed().as_secs(),
+            system.name,
+            shown.join("; ")
+        );
     }
 
     /// Returns the value of a result, or records and prints its error.
-    pub fn check<T>(&mut self, system: &System, what: impl Display, result: anyhow::Result<T>) -> Option<T> {
+    pub fn check<T>(
+        &mut self,
+        system: &System,
+        what: impl Display,
+        result: anyhow::Result<T>,
+    ) -> Option<T> {
         if let Err(why) = &result {
             let error = format!("**Error:** {}: {what}: {why:#}\n\n", system.name);
             eprint!("{error}");
@@ -168,19 +203,27 @@ impl Report {
             return false;
         };
         let (_, metric) = row;
-        let others = self.systems.iter().filter(|other| matches!(other.kind, Kind::Etcd | Kind::ZooKeeper));
+        let others =
+            self.systems.iter().filter(|other| matches!(other.kind, Kind::Etcd | Kind::ZooKeeper));
         let mut figures = others.filter_map(|other| self.figure(other, row));
         figures.any(|theirs| metric.advantage(ours, theirs) < 1.0 && short(ours) != short(theirs))
     }
 
     /// Returns the rows in which etcd or ZooKeeper is better than a mode of Quorate.
     pub fn lost_rows(&self) -> Vec<Row> {
-        self.rows.keys().copied().filter(|row| self.systems.iter().any(|system| self.loses(system, *row))).collect()
+        self.rows
+            .keys()
+            .copied()
+            .filter(|row| self.systems.iter().any(|system| self.loses(system, *row)))
+            .collect()
     }
 
     /// Returns a table of all figures, without the rows in which every figure is zero.
     pub fn full_table(&self) -> String {
-        let shown = self.rows.iter().filter(|(_, figures)| figures.values().flatten().any(|figure| *figure >= LEAST));
+        let shown = self
+            .rows
+            .iter()
+            .filter(|(_, figures)| figures.values().flatten().any(|figure| *figure >= LEAST));
         self.table(&shown.map(|(row, _)| *row).collect::<Vec<_>>())
     }
 
@@ -191,10 +234,17 @@ impl Report {
 
         let mut previous = None;
         for &row @ (workload, metric) in rows {
-            let title = if previous == Some(workload) { String::new() } else { workload.to_string() };
-            let cells = self.systems.iter().map(|system| self.cell(system, row)).collect::<Vec<_>>();
-            let advantage = self.advantage_over_etcd(row).map_or(String::new(), |times| short(times) + " ×");
-            table += &format!("| {title} | {} | {} | {advantage} |\n", metric.label(), cells.join(" | "));
+            let title =
+                if previous == Some(workload) { String::new() } else { workload.to_string() };
+            let cells =
+                self.systems.iter().map(|system| self.cell(system, row)).collect::<Vec<_>>();
+            let advantage =
+                self.advantage_over_etcd(row).map_or(String::new(), |times| short(times) + " ×");
+            table += &format!(
+                "| {title} | {} | {} | {advantage} |\n",
+                metric.label(),
+                cells.join(" | ")
+            );
             previous = Some(workload);
         }
         table
@@ -210,7 +260,8 @@ impl Report {
     }
 
     fn advantage_over_etcd(&self, row @ (_, metric): Row) -> Option<f64> {
-        let figure = |kind| self.figure(self.systems.iter().find(|system| system.kind == kind)?, row);
+        let figure =
+            |kind| self.figure(self.systems.iter().find(|system| system.kind == kind)?, row);
         let ours = figure(Kind::Quorate)?;
         let theirs = figure(Kind::Etcd)?;
         (ours.min(theirs) >= LEAST).then(|| metric.advantage(ours, theirs))
@@ -230,5 +281,9 @@ pub fn short(figure: f64) -> String {
 
 /// Writes a number with a comma between thousands.
 pub fn grouped(number: u64) -> String {
-    if number < 1_000 { number.to_string() } else { format!("{},{:03}", grouped(number / 1_000), number % 1_000) }
+    if number < 1_000 {
+        number.to_string()
+    } else {
+        format!("{},{:03}", grouped(number / 1_000), number % 1_000)
+    }
 }

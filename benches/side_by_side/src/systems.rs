@@ -76,17 +76,24 @@ impl System {
             ),
             Kind::Floor => return Ok(env!("CARGO_PKG_VERSION").to_owned()),
         };
-        let line = first_line(&self.program, &args).with_context(|| format!("{} needs `{command}`", self.name))?;
+        let line = first_line(&self.program, &args)
+            .with_context(|| format!("{} needs `{command}`", self.name))?;
         let number = line.split(' ').find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
         Ok(number.with_context(|| format!("there is no version in {line:?}"))?.to_owned())
     }
 
-    fn configure(&self, node: usize, addrs: &BTreeMap<usize, Vec<SocketAddr>>, dir: &Path) -> anyhow::Result<Process> {
+    fn configure(
+        &self,
+        node: usize,
+        addrs: &BTreeMap<usize, Vec<SocketAddr>>,
+        dir: &Path,
+    ) -> anyhow::Result<Process> {
         let data = dir.join(node.to_string());
         fs::create_dir(&data)?;
         let http = addrs[&node][0];
         let peer = addrs[&node][1];
-        let cluster = |of: fn((&usize, &Vec<SocketAddr>)) -> String| addrs.iter().map(of).collect::<Vec<_>>();
+        let cluster =
+            |of: fn((&usize, &Vec<SocketAddr>)) -> String| addrs.iter().map(of).collect::<Vec<_>>();
         let mut args = match self.kind {
             Kind::Quorate => vec![
                 "serve".to_owned(),
@@ -98,7 +105,10 @@ impl System {
             ],
             Kind::Etcd => vec![
                 format!("--name=n{node}"),
-                format!("--initial-cluster={}", cluster(|(node, at)| format!("n{node}=http://{}", at[1])).join(",")),
+                format!(
+                    "--initial-cluster={}",
+                    cluster(|(node, at)| format!("n{node}=http://{}", at[1])).join(",")
+                ),
                 format!("--listen-client-urls=http://{http}"),
                 format!("--advertise-client-urls=http://{http}"),
                 format!("--listen-peer-urls=http://{peer}"),
@@ -107,11 +117,13 @@ impl System {
             ],
             Kind::ZooKeeper => {
                 fs::write(data.join("myid"), node.to_string())?;
-                let servers =
-                    cluster(|(node, at)| format!("server.{node}=127.0.0.1:{}:{}", at[1].port(), at[2].port()));
+                let servers = cluster(|(node, at)| {
+                    format!("server.{node}=127.0.0.1:{}:{}", at[1].port(), at[2].port())
+                });
                 let config = format!(
-                    "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\nadmin.enableServer=false\n\
-                     4lw.commands.whitelist=srvr\ndataDir={}\nclientPortAddress=127.0.0.1\nclientPort={}\n{}\n",
+                    "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\n\
+                     admin.enableServer=false\n4lw.commands.whitelist=srvr\ndataDir={}\n\
+                     clientPortAddress=127.0.0.1\nclientPort={}\n{}\n",
                     data.display(),
                     http.port(),
                     servers.join("\n"),
@@ -145,18 +157,27 @@ impl System {
     fn create(&self, voters: usize) -> anyhow::Result<Cluster> {
         // In the build directory, because the system's temporary directory may be in RAM.
         let generator = std::env::current_exe()?;
-        let data = tempfile::tempdir_in(generator.parent().context("the generator has no directory")?)?;
+        let data =
+            tempfile::tempdir_in(generator.parent().context("the generator has no directory")?)?;
         // The previous system's unwritten data must not slow this one down.
         rustix::fs::sync();
         let count = if self.kind == Kind::Floor { 1 } else { voters };
         let free = free_addresses(count * PORTS_PER_NODE)?;
-        let addrs = (1..).zip(free.chunks(PORTS_PER_NODE).map(<[_]>::to_vec)).collect::<BTreeMap<_, _>>();
+        let addrs =
+            (1..).zip(free.chunks(PORTS_PER_NODE).map(<[_]>::to_vec)).collect::<BTreeMap<_, _>>();
         let node = |(id, at): (&usize, &Vec<SocketAddr>)| {
             Ok(Node { addr: at[0], process: self.configure(*id, &addrs, data.path())? })
         };
         let nodes = addrs.iter().map(node).collect::<anyhow::Result<Vec<_>>>()?;
         let fresh = Arc::new(AtomicU64::new(FRESH_NAMES));
-        Ok(Cluster { kind: self.kind, mode: self.mode, nodes, fresh, added: Arc::default(), _data: data })
+        Ok(Cluster {
+            kind: self.kind,
+            mode: self.mode,
+            nodes,
+            fresh,
+            added: Arc::default(),
+            _data: data,
+        })
     }
 }
 
@@ -191,13 +212,24 @@ impl Cluster {
             loop {
                 select! {
                     // A call that came too early may hang, so other calls keep trying.
-                    _ = ticks.tick() => for node in nodes {
-                        let kind = self.kind;
-                        let addr = node.addr;
-                        let number = if work == Work::Lookup { 0 } else { self.fresh.fetch_add(1, Ordering::Relaxed) };
-                        let name = name(number);
-                        calls.spawn(async move { Connection::open(kind, addr).await?.call(Mode::Cp, work, &name).await });
-                    },
+                    _ = ticks.tick() => {
+                        for node in nodes {
+                            let kind = self.kind;
+                            let addr = node.addr;
+                            let number = if work == Work::Lookup {
+                                0
+                            } else {
+                                self.fresh.fetch_add(1, Ordering::Relaxed)
+                            };
+                            let name = name(number);
+                            calls.spawn(async move {
+                                Connection::open(kind, addr)
+                                    .await?
+                                    .call(Mode::Cp, work, &name)
+                                    .await
+                            });
+                        }
+                    }
                     Some(done) = calls.join_next() => if matches!(done, Ok(Ok(()))) { return },
                 }
             }
@@ -221,7 +253,8 @@ impl Cluster {
     async fn leads(&self, node: &Node) -> anyhow::Result<bool> {
         let (request, body, own_id) = match self.kind {
             Kind::ZooKeeper => {
-                let printed = tokio::time::timeout(ANSWER_MAX, zookeeper::status(node.addr)).await??;
+                let printed =
+                    tokio::time::timeout(ANSWER_MAX, zookeeper::status(node.addr)).await??;
                 return Ok(printed.contains("Mode: leader"));
             }
             Kind::Etcd => (Request::post("/v3/maintenance/status"), "{}", "/header/member_id"),
@@ -249,7 +282,8 @@ impl Cluster {
     /// Kills a follower and returns how long it takes from its next start to its first answer.
     pub async fn restart(&self) -> anyhow::Result<Duration> {
         let leader = self.leader().await?.addr;
-        let node = self.nodes.iter().find(|node| node.addr != leader).context("there is no follower")?;
+        let node =
+            self.nodes.iter().find(|node| node.addr != leader).context("there is no follower")?;
         node.process.kill()?;
         self.start_again(node, Work::Lookup).await
     }

@@ -81,7 +81,9 @@ async fn write(cluster: &Cluster, time: Duration) -> anyhow::Result<Writes> {
             let number = starts.len();
             let name = format!("{PREFIX}{number:0DIGITS$}");
             starts.push(Instant::now());
-            connections[number % cluster.nodes.len()].call(cluster.mode, Work::Register, &name).await?;
+            connections[number % cluster.nodes.len()]
+                .call(cluster.mode, Work::Register, &name)
+                .await?;
         }
         anyhow::Ok(starts.len())
     };
@@ -110,16 +112,20 @@ pub async fn measure(cluster: &Cluster, time: Duration) -> anyhow::Result<Vec<Va
         receive(streams, all_written).await
     };
     // On a thread of their own, or the writer's answer would queue behind a thousand events.
-    let watching = spawn_blocking(|| Builder::new_current_thread().enable_all().build()?.block_on(watch));
+    let watching =
+        spawn_blocking(|| Builder::new_current_thread().enable_all().build()?.block_on(watch));
     if all_open.await.is_err() {
         return watching.await?.map(|_| Vec::new());
     }
     let writes = write(cluster, time).await?;
     let _ = written.send(writes.starts.len());
-    let watchers = watching.await?.with_context(|| format!("at {} writes per second", short(writes.per_second)))?;
+    let watchers = watching
+        .await?
+        .with_context(|| format!("at {} writes per second", short(writes.per_second)))?;
 
-    let timed =
-        watchers.iter().flat_map(|own| own.arrivals.iter().flatten().zip(&writes.starts).skip(writes.warm_up_len));
+    let timed = watchers
+        .iter()
+        .flat_map(|own| own.arrivals.iter().flatten().zip(&writes.starts).skip(writes.warm_up_len));
     let mut delays = timed.map(|(arrival, start)| *arrival - *start).collect::<Vec<_>>();
     let rank = delays.len() * 99 / 100;
     let delay = delays.select_nth_unstable(rank).1.as_secs_f64() * 1e3;
@@ -137,7 +143,10 @@ pub async fn measure(cluster: &Cluster, time: Duration) -> anyhow::Result<Vec<Va
 }
 
 /// Reads all streams until the copy of each watcher has exactly the names that were written.
-async fn receive(streams: Vec<EventStream>, written: oneshot::Receiver<usize>) -> anyhow::Result<Vec<Watcher>> {
+async fn receive(
+    streams: Vec<EventStream>,
+    written: oneshot::Receiver<usize>,
+) -> anyhow::Result<Vec<Watcher>> {
     let watchers = streams.iter().map(|_| Arc::default()).collect::<Vec<Arc<Mutex<Watcher>>>>();
     let mut reading = JoinSet::new();
     for (stream, watcher) in streams.into_iter().zip(&watchers) {

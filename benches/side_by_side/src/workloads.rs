@@ -27,7 +27,8 @@ const SERVERS: usize = 3;
 
 /// Measures all systems. A failure is recorded in the report, and the run continues.
 pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
-    let mut runs = systems.iter().map(|system| SystemRun { system, args, warm: None }).collect::<Vec<_>>();
+    let mut runs =
+        systems.iter().map(|system| SystemRun { system, args, warm: None }).collect::<Vec<_>>();
     for _ in 0..args.rounds.get() {
         for run in &mut runs {
             let result = run.requests(report).await;
@@ -126,15 +127,24 @@ impl SystemRun<'_> {
         let writes = self.load(&[Work::Register, Work::Unregister], CLIENTS);
         report.add(self.system, Workload::LargeWrites { names }, load::run(&cluster, writes).await);
         let lookups = Load { names: filled, ..self.load(&[Work::Lookup], CLIENTS) };
-        report.add(self.system, Workload::LargeLookups { names }, load::run(&cluster, lookups).await);
-        let restart = cluster.restart().await.map(|took| vec![(Metric::Unavailable, took.as_secs_f64())]);
+        report.add(
+            self.system,
+            Workload::LargeLookups { names },
+            load::run(&cluster, lookups).await,
+        );
+        let restart =
+            cluster.restart().await.map(|took| vec![(Metric::Unavailable, took.as_secs_f64())]);
         report.add(self.system, Workload::Restart { names }, restart);
         Ok(())
     }
 
     async fn empty_cluster(&self, report: &mut Report) -> anyhow::Result<()> {
         let cluster = self.system.start(SERVERS).await?;
-        report.add(self.system, Workload::JustStarted, Ok(vec![(Metric::Memory, cluster.memory()?)]));
+        report.add(
+            self.system,
+            Workload::JustStarted,
+            Ok(vec![(Metric::Memory, cluster.memory()?)]),
+        );
 
         if cluster.kind != Kind::ZooKeeper {
             let values = watchers::measure(&cluster, self.args.time * WATCHED_FACTOR).await;
@@ -143,7 +153,11 @@ impl SystemRun<'_> {
         if cluster.mode == Mode::Cp {
             for _ in 0..self.args.rounds.get() {
                 let took = cluster.replace_leader().await?;
-                report.add(self.system, Workload::Failover, Ok(vec![(Metric::Unavailable, took.as_secs_f64())]));
+                report.add(
+                    self.system,
+                    Workload::Failover,
+                    Ok(vec![(Metric::Unavailable, took.as_secs_f64())]),
+                );
             }
         }
         Ok(())

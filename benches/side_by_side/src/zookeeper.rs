@@ -112,7 +112,13 @@ impl Session {
         let mut stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
         // Version and last transaction, timeout, no session yet, its password, not read-only.
-        let handshake = [&[0; 12][..], &SESSION_TIMEOUT_MS.to_be_bytes(), &[0; 8], &16_i32.to_be_bytes(), &[0; 17]];
+        let handshake = [
+            &[0; 12][..],
+            &SESSION_TIMEOUT_MS.to_be_bytes(),
+            &[0; 8],
+            &16_i32.to_be_bytes(),
+            &[0; 17],
+        ];
         let mut frame = Vec::new();
         put_counted(&mut frame, handshake.concat());
         stream.write_all(&frame).await?;

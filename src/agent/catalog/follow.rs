@@ -24,8 +24,21 @@ pub(crate) enum Followed {
 }
 
 /// Follows the registry forever. Without prefixes it follows all keys.
-pub(crate) async fn follow(client: Client, followed: Followed, prefixes: Vec<String>, catalog: Arc<Catalog>) {
-    let mut follower = Follower { client, followed, prefixes, catalog, cluster: None, keep_until: None, doubt: None };
+pub(crate) async fn follow(
+    client: Client,
+    followed: Followed,
+    prefixes: Vec<String>,
+    catalog: Arc<Catalog>,
+) {
+    let mut follower = Follower {
+        client,
+        followed,
+        prefixes,
+        catalog,
+        cluster: None,
+        keep_until: None,
+        doubt: None,
+    };
     loop {
         if let Err(why) = follower.follow_one_watch().await {
             follower.doubt(why);
@@ -63,7 +76,10 @@ pub(crate) async fn read_groups(
 }
 
 fn scope_of(prefixes: &[String], readable: Vec<String>) -> Scope {
-    Scope { watched: if prefixes.is_empty() { vec![String::new()] } else { prefixes.to_vec() }, readable }
+    Scope {
+        watched: if prefixes.is_empty() { vec![String::new()] } else { prefixes.to_vec() },
+        readable,
+    }
 }
 
 /// The task that writes the copy.
@@ -109,7 +125,8 @@ impl Follower {
                     doubt_of(&update).into_iter().for_each(|why| self.doubt(why));
                 }
                 // A quiet server's next word may be 15 s away.
-                () = sleep_until(self.keep_until.unwrap_or_else(Instant::now)), if self.keep_until.is_some() => {
+                () = sleep_until(self.keep_until.unwrap_or_else(Instant::now)),
+                    if self.keep_until.is_some() => {
                     self.keep_until = None;
                 }
             }
@@ -132,7 +149,10 @@ impl Follower {
             }
             self.note_cluster(&watch);
             if self.keep_until.is_some() {
-                self.doubt("the servers are of another cluster now, and services get 30 s to join it".to_owned());
+                self.doubt(
+                    "the servers are of another cluster now, and services get 30 s to join it"
+                        .to_owned(),
+                );
                 continue;
             }
             self.catalog.change(|state| {
@@ -154,8 +174,12 @@ impl Follower {
             Some(Cause::Rejected { code: Code::WrongCluster, .. }) => {
                 format!("{why}; check --endpoints and --cluster-id")
             }
-            Some(Cause::Rejected { .. }) => format!("{why}; start the agent again with a valid --credential-file"),
-            Some(_) | None => format!("{why}; check --endpoints, and for https --tls-roots and --tls-cert"),
+            Some(Cause::Rejected { .. }) => {
+                format!("{why}; start the agent again with a valid --credential-file")
+            }
+            Some(_) | None => {
+                format!("{why}; check --endpoints, and for https --tls-roots and --tls-cert")
+            }
         })?;
         Ok(scope_of(&self.prefixes, rights.read))
     }
@@ -170,7 +194,9 @@ impl Follower {
             WatchUpdate::Change(set) => {
                 // The differences of a state have no position. That state may be another cluster's.
                 let is_of_state = watch.position().is_none();
-                self.catalog.change(|state| set.changes.iter().for_each(|it| apply_change(state, it, is_of_state)));
+                self.catalog.change(|state| {
+                    set.changes.iter().for_each(|it| apply_change(state, it, is_of_state))
+                });
                 for subject in set.changes.iter().filter_map(Change::subject) {
                     if let Subject::Name(name) = subject {
                         // An error means that no reader waits.
@@ -196,7 +222,10 @@ impl Follower {
     fn doubt(&mut self, why: String) {
         if self.doubt.as_ref() != Some(&why) {
             // The reason is part of the text, since a text that repeats is held back for a minute.
-            tracing::warn!("the copy is not current, and keeps what it has: {why} ({})", self.client.mode());
+            tracing::warn!(
+                "the copy is not current, and keeps what it has: {why} ({})",
+                self.client.mode()
+            );
             self.catalog.change(|state| state.doubt(why.clone()));
             self.doubt = Some(why);
         }
@@ -205,18 +234,27 @@ impl Follower {
 
 fn apply_change(state: &mut CatalogState, change: &Change, keeps_ended: bool) {
     match change {
-        Change::Registered { entry, .. } | Change::Updated { entry, .. } | Change::Joined { entry } => {
+        Change::Registered { entry, .. }
+        | Change::Updated { entry, .. }
+        | Change::Joined { entry } => {
             state.insert(entry);
         }
-        Change::Ended { entry, .. } | Change::Left { entry, .. } if !keeps_ended => state.remove(&entry.holder),
-        Change::Ended { .. } | Change::Left { .. } | Change::LeaseExpired { .. } | Change::Conflict { .. } => {}
+        Change::Ended { entry, .. } | Change::Left { entry, .. } if !keeps_ended => {
+            state.remove(&entry.holder)
+        }
+        Change::Ended { .. }
+        | Change::Left { .. }
+        | Change::LeaseExpired { .. }
+        | Change::Conflict { .. } => {}
     }
 }
 
 /// Returns what an update says against the copy.
 fn doubt_of(update: &WatchUpdate) -> Option<String> {
     match update {
-        WatchUpdate::Unsure => Some("the server is unsure: it has just started, or is or was cut off".to_owned()),
+        WatchUpdate::Unsure => {
+            Some("the server is unsure: it has just started, or is or was cut off".to_owned())
+        }
         WatchUpdate::Stalled | WatchUpdate::Progress { quorum: Some(false) } => {
             Some("the server cannot reach a majority of the cluster".to_owned())
         }

@@ -50,7 +50,11 @@ impl FromStr for Host {
     type Err = InvalidHost;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let host = text.parse().map(Self::Ip).ok().or_else(|| Some(Self::with_port(&format!("{text}:1"))?.0));
+        let host = text
+            .parse()
+            .map(Self::Ip)
+            .ok()
+            .or_else(|| Some(Self::with_port(&format!("{text}:1"))?.0));
         match host {
             Some(Self::Ip(ip)) if ip.is_unspecified() => Err(InvalidHost::Unspecified),
             Some(host) => Ok(host),

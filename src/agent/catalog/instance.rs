@@ -29,16 +29,30 @@ pub(crate) struct Instance {
 impl Instance {
     pub fn parse(service: &Group, member: &Member, meta: &Meta) -> Option<Self> {
         let (host, port) = Host::with_port(member.as_str())?;
-        let mut fields = serde_json::from_str::<BTreeMap<String, Value>>(meta.as_str()).unwrap_or_default();
+        let mut fields =
+            serde_json::from_str::<BTreeMap<String, Value>>(meta.as_str()).unwrap_or_default();
         let tags = fields.get("tags").and_then(Value::as_array).into_iter().flatten();
         let tags = tags.filter_map(Value::as_str).map(str::to_owned).collect();
 
-        let details = fields.get(InstanceDetails::KEY).and_then(|it| Box::<InstanceDetails>::deserialize(it).ok());
+        let details = fields
+            .get(InstanceDetails::KEY)
+            .and_then(|it| Box::<InstanceDetails>::deserialize(it).ok());
         if let Some(text) = details.as_ref().and_then(|details| details.meta_tags.clone()) {
             fields.insert("tags".to_owned(), text.into());
         }
-        let meta = fields.into_iter().filter_map(|(key, value)| Some((key, value.as_str()?.to_owned()))).collect();
-        Some(Self { service: service.clone(), member: member.clone(), host, port, tags, meta, details })
+        let meta = fields
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, value.as_str()?.to_owned())))
+            .collect();
+        Some(Self {
+            service: service.clone(),
+            member: member.clone(),
+            host,
+            port,
+            tags,
+            meta,
+            details,
+        })
     }
 
     /// Returns the id that the instance was registered with, or else its member.
@@ -53,7 +67,10 @@ impl Instance {
 
     /// Returns the address that the instance's agent advertises, or else its host.
     pub fn node_address(&self) -> &Host {
-        self.details.as_ref().and_then(|details| details.node_address.as_ref()).unwrap_or(&self.host)
+        self.details
+            .as_ref()
+            .and_then(|details| details.node_address.as_ref())
+            .unwrap_or(&self.host)
     }
 
     /// Returns the address that a dual-stack instance has registered for its other IP version.
@@ -65,7 +82,10 @@ impl Instance {
 
     /// Returns whether no check has a warning. A critical instance is not a member at all.
     pub fn is_passing(&self) -> bool {
-        self.details.iter().flat_map(|details| &details.checks).all(|check| check.status == HealthStatus::Passing)
+        self.details
+            .iter()
+            .flat_map(|details| &details.checks)
+            .all(|check| check.status == HealthStatus::Passing)
     }
 
     pub fn weights(&self) -> Weights {

@@ -69,9 +69,15 @@ pub(crate) enum Uncertain {
     OutOfDate(String),
     #[error("the agent does not copy {0:?}: start it with a --prefix that covers this")]
     NotWatched(String),
-    #[error("the agent's credential may not read {0:?}: give it the right, or pass another with --credential-file")]
+    #[error(
+        "the agent's credential may not read {0:?}: give it the right, or pass another with \
+         --credential-file"
+    )]
     NotReadable(String),
-    #[error("the agent's credential may not read {0:?} any more: give the right back, or restart the agent")]
+    #[error(
+        "the agent's credential may not read {0:?} any more: give the right back, or restart the \
+         agent"
+    )]
     NoLongerReadable(String),
 }
 
@@ -98,7 +104,9 @@ impl CatalogState {
     }
 
     pub fn index_of(&self, service: &str) -> u64 {
-        self.spellings.get(&service.to_ascii_lowercase()).map_or(self.absent_index, |spellings| spellings.index)
+        self.spellings
+            .get(&service.to_ascii_lowercase())
+            .map_or(self.absent_index, |spellings| spellings.index)
     }
 
     pub fn is_current(&self) -> bool {
@@ -127,7 +135,11 @@ impl CatalogState {
     }
 
     /// Returns the instances of a service that have all these tags, in the order of their members.
-    pub fn instances(&self, service: &str, tags: &[&str]) -> Result<Vec<&Arc<Instance>>, Uncertain> {
+    pub fn instances(
+        &self,
+        service: &str,
+        tags: &[&str],
+    ) -> Result<Vec<&Arc<Instance>>, Uncertain> {
         self.check_complete()?;
         let all = self.find(service).into_iter().flat_map(|service| service.instances.values());
         let found = all.filter(|instance| instance.has_tags(tags)).collect::<Vec<_>>();
@@ -151,13 +163,17 @@ impl CatalogState {
         self.services.get(service).or_else(|| {
             let lower = service.to_ascii_lowercase();
             let groups = self.spellings.get(&lower)?.groups.iter();
-            let (group, _) = groups.min_by_key(|(group, token)| (group.as_str() != lower, **token))?;
+            let (group, _) =
+                groups.min_by_key(|(group, token)| (group.as_str() != lower, **token))?;
             self.services.get(group)
         })
     }
 
     /// Returns the instances with this host, node name or node address, which is in lower case.
-    pub fn instances_at<'a>(&'a self, machine: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    pub fn instances_at<'a>(
+        &'a self,
+        machine: &str,
+    ) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let keys = self.machines.get(machine).into_iter().flatten();
         keys.map(|(group, member)| &*self.services[group].instances[member])
     }
@@ -178,7 +194,9 @@ impl CatalogState {
     /// Fails unless the copy would have this key if the registry had it.
     fn check_absent(&self, key: &str) -> Result<(), Uncertain> {
         // DNS asks for `orders` when the group is `Orders`.
-        let covers = |prefix: &String| key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+        let covers = |prefix: &String| {
+            key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+        };
         if !self.scope.watched.iter().any(covers) {
             return Err(Uncertain::NotWatched(key.to_owned()));
         }
@@ -245,7 +263,11 @@ impl CatalogState {
 
         self.index = next_index(self.index);
         let spellings = self.spellings.entry(group.as_str().to_ascii_lowercase()).or_default();
-        spellings.groups.entry(group).and_modify(|lowest| *lowest = token.min(*lowest)).or_insert(token);
+        spellings
+            .groups
+            .entry(group)
+            .and_modify(|lowest| *lowest = token.min(*lowest))
+            .or_insert(token);
         spellings.index = self.index;
     }
 
@@ -296,9 +318,14 @@ impl CatalogState {
             };
         }
         self.owners.retain(|name, _| names.contains(name));
-        let all = self.services.iter().flat_map(|(group, service)| service.instances.keys().map(move |it| (group, it)));
+        let all = self
+            .services
+            .iter()
+            .flat_map(|(group, service)| service.instances.keys().map(move |it| (group, it)));
         let gone = all.filter(|key| !members.contains(key));
-        let gone = gone.map(|(group, member)| Holder::Member(group.clone(), member.clone())).collect::<Vec<_>>();
+        let gone = gone
+            .map(|(group, member)| Holder::Member(group.clone(), member.clone()))
+            .collect::<Vec<_>>();
         gone.iter().for_each(|holder| self.remove(holder));
     }
 }

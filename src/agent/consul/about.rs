@@ -20,7 +20,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(800);
 
 pub(super) fn ready(api: &ConsulApi) -> Result<HttpResponse, ApiError> {
     // A copy that is out of date still serves, so it is no reason to take the agent away.
-    api.catalogs.services.read().check_complete().map_err(|why| ApiError::new(503, why.to_string()))?;
+    api.catalogs
+        .services
+        .read()
+        .check_complete()
+        .map_err(|why| ApiError::new(503, why.to_string()))?;
     Ok(plain(200, "text/plain", "ok\n"))
 }
 
@@ -77,16 +81,25 @@ pub(super) fn describe(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpR
 ///
 /// This never fails for lack of a server. Spring, Steeltoe and Micronaut call it from their own
 /// health endpoints, so an error would turn an outage of the registry into one of all services.
-pub(super) async fn leader(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn leader(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let Ok(Ok(cluster)) = timeout(STATUS_TIMEOUT, cluster(api)).await else { return Ok(request.json(&"")) };
+    let Ok(Ok(cluster)) = timeout(STATUS_TIMEOUT, cluster(api)).await else {
+        return Ok(request.json(&""));
+    };
     let leader = if api.client.mode() == Mode::Ap { Some(cluster.node) } else { cluster.leader };
-    let address = cluster.nodes.iter().find(|node| Some(node.id) == leader).map_or("", |node| &node.peer);
+    let address =
+        cluster.nodes.iter().find(|node| Some(node.id) == leader).map_or("", |node| &node.peer);
     Ok(request.json(&address))
 }
 
 /// Lists the peer addresses of the servers.
-pub(super) async fn peers(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn peers(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     Ok(request.json(&cluster(api).await?.nodes.iter().map(|node| &node.peer).collect::<Vec<_>>()))
 }
@@ -94,5 +107,6 @@ pub(super) async fn peers(api: &ConsulApi, request: &ConsulRequest) -> Result<Ht
 async fn cluster(api: &ConsulApi) -> Result<ClusterStatus, ApiError> {
     // No server checks the access token of this caller, so all such callers share one queue.
     let _turn = api.limits.requests.wait(&AccessToken::default()).await?;
-    Ok(Box::pin(api.client.without_retries().with_timeout(STATUS_TIMEOUT).call(Call::cluster())).await?)
+    Ok(Box::pin(api.client.without_retries().with_timeout(STATUS_TIMEOUT).call(Call::cluster()))
+        .await?)
 }

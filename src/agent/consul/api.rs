@@ -5,7 +5,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_api::{Action, Answer, ChangedBody, Code, CredentialBody, NameSelection, Outcome, Query, Reply};
+use quorate_api::{
+    Action, Answer, ChangedBody, Code, CredentialBody, NameSelection, Outcome, Query, Reply,
+};
 use quorate_client::{AccessToken, Call, CallError, Cause, Client};
 
 use super::body::{JsonWriter, SHORT_LEN_MAX, TooLong};
@@ -88,7 +90,9 @@ impl ConsulApi {
 
     /// Asks the servers for the rights of a caller, when it is the caller's turn.
     pub(super) async fn verify(&self, token: &AccessToken) -> Result<Requester, RegistrationError> {
-        let Ok(_turn) = self.limits.requests.wait(token).await else { return Ok(Requester::unverified(token)) };
+        let Ok(_turn) = self.limits.requests.wait(token).await else {
+            return Ok(Requester::unverified(token));
+        };
         Box::pin(Requester::verify(&self.client, &self.config, token)).await
     }
 
@@ -116,8 +120,8 @@ impl ConsulApi {
     pub(super) async fn check_own_rights(&self, token: &AccessToken) -> Result<(), ApiError> {
         if self.config.has_certificate && !self.servers_need_tokens.load(Ordering::Relaxed) {
             if self.registry(token).rights().await?.name.is_none() {
-                let why = "Permission denied: the servers ask for no token, so every caller would write under the \
-                           agent's certificate. Start the servers with --credentials";
+                let why = "Permission denied: the servers ask for no token, so every caller would \
+                    write under the agent's certificate. Start the servers with --credentials";
                 return Err(ApiError::new(403, why));
             }
             self.servers_need_tokens.store(true, Ordering::Relaxed);
@@ -167,7 +171,14 @@ impl Registry<'_> {
         let _turn = self.queue.wait(self.token).await?;
         let call = Call::changed(self.client.mode(), names, since).with_access_token(self.token);
         match Box::pin(self.client.call(call)).await {
-            Err(error) if matches!(error.cause(), Some(Cause::Rejected { code: Code::NoSuchRoute, .. })) => Ok(None),
+            Err(error)
+                if matches!(
+                    error.cause(),
+                    Some(Cause::Rejected { code: Code::NoSuchRoute, .. })
+                ) =>
+            {
+                Ok(None)
+            }
             result => Ok(Some(result?)),
         }
     }

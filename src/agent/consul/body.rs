@@ -37,13 +37,25 @@ pub(super) struct ResponseBody {
 
 impl ResponseBody {
     pub fn short(bytes: Vec<u8>) -> Self {
-        Self { len: bytes.len(), chunks: VecDeque::from([bytes]), room: None, shared: None, sending: None }
+        Self {
+            len: bytes.len(),
+            chunks: VecDeque::from([bytes]),
+            room: None,
+            shared: None,
+            sending: None,
+        }
     }
 
     /// Returns a body that sends the bytes of a complete one. The bytes and their room are held
     /// once, until the last such body is dropped.
     pub fn sharing(body: Arc<Self>) -> Self {
-        Self { len: body.len, chunks: VecDeque::new(), room: None, shared: Some((body, 0)), sending: None }
+        Self {
+            len: body.len,
+            chunks: VecDeque::new(),
+            room: None,
+            shared: Some((body, 0)),
+            sending: None,
+        }
     }
 
     pub fn unsent_len(&self) -> usize {
@@ -56,7 +68,9 @@ impl ResponseBody {
 
     /// Returns the number of bytes for which room has yet to be reserved.
     pub fn missing_room(&self) -> usize {
-        self.len.saturating_sub(SHORT_LEN_MAX + self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits))
+        self.len.saturating_sub(
+            SHORT_LEN_MAX + self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits),
+        )
     }
 
     pub fn add_room(&mut self, more: OwnedSemaphorePermit) {
@@ -99,7 +113,10 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let chunk = self.next_chunk();
         self.len -= chunk.as_ref().map_or(0, Vec::len);
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
@@ -145,7 +162,10 @@ impl JsonWriter {
     }
 
     /// Returns the body that is an array of these items.
-    pub fn array(mut self, items: impl IntoIterator<Item = impl Serialize>) -> Result<ResponseBody, TooLong> {
+    pub fn array(
+        mut self,
+        items: impl IntoIterator<Item = impl Serialize>,
+    ) -> Result<ResponseBody, TooLong> {
         items.into_iter().try_for_each(|item| self.push(&item))?;
         Ok(self.end_array())
     }
@@ -153,7 +173,8 @@ impl JsonWriter {
     /// Adds an item to the array.
     pub fn push(&mut self, item: &impl Serialize) -> Result<(), TooLong> {
         let text = match self.is_pretty {
-            true => serde_json::to_string_pretty(item).map(|text| format!("\n{text}").replace('\n', "\n  ")),
+            true => serde_json::to_string_pretty(item)
+                .map(|text| format!("\n{text}").replace('\n', "\n  ")),
             false => serde_json::to_string(item),
         };
         self.append(if self.body.len == 0 { b"[" } else { b"," })?;

@@ -82,7 +82,9 @@ mod tests {
         let count = Cell::new(0);
         let request = async |&(key, index, is_current): &(&str, u64, bool)| {
             let render = async { Ok(plain(200, "text/plain", [count.replace(count.get() + 1)])) };
-            let response = coalescer.respond(key.to_owned(), || CopyVersion { index, is_current }, render).await;
+            let response = coalescer
+                .respond(key.to_owned(), || CopyVersion { index, is_current }, render)
+                .await;
             response.unwrap().collect().await.unwrap().to_bytes()[0]
         };
         join_all(requests.iter().map(request)).await

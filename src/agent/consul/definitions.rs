@@ -10,7 +10,9 @@ use super::response::ApiError;
 use crate::catalog::{Host, TaggedAddress, Weights};
 use crate::config::Config;
 use crate::health::{HealthProbe, HealthStatus, HttpProbe, Redirects, Thresholds};
-use crate::registrations::{CheckDefinition, CheckKind, LocalCheck, OUTPUT_LEN_MAX, ServiceDefinition};
+use crate::registrations::{
+    CheckDefinition, CheckKind, LocalCheck, OUTPUT_LEN_MAX, ServiceDefinition,
+};
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -22,17 +24,25 @@ const META_VALUE_LEN_MAX: usize = 512;
 const ID_LEN_MAX: usize = 1_024;
 
 /// Reads the body of `agent/service/register`.
-pub(super) fn read_service(body: &[u8], config: &Config) -> Result<(ServiceDefinition, Vec<LocalCheck>), ApiError> {
+pub(super) fn read_service(
+    body: &[u8],
+    config: &Config,
+) -> Result<(ServiceDefinition, Vec<LocalCheck>), ApiError> {
     let mut fields = BodyFields::parse(body)?;
-    let name = fields.take::<String>("Name")?.ok_or_else(|| ApiError::bad("Missing service name"))?;
+    let name =
+        fields.take::<String>("Name")?.ok_or_else(|| ApiError::bad("Missing service name"))?;
     let id = check_id_len(fields.take("ID")?.unwrap_or_else(|| name.clone()))?;
     let address = fields.take::<String>("Address")?;
     let port = fields.take("Port")?.filter(|port| *port > 0);
     let service = ServiceDefinition {
-        name: name.parse().map_err(|why| ApiError::bad(format!("a service is a group in Quorate, and {why}")))?,
+        name: name
+            .parse()
+            .map_err(|why| ApiError::bad(format!("a service is a group in Quorate, and {why}")))?,
         host: read_host(address.as_deref(), config)?,
         has_address: address.is_some(),
-        port: port.ok_or_else(|| ApiError::bad("Missing service port: an instance is ADDRESS:PORT, so send a Port"))?,
+        port: port.ok_or_else(|| {
+            ApiError::bad("Missing service port: an instance is ADDRESS:PORT, so send a Port")
+        })?,
         tags: fields.take_or_default("Tags")?,
         meta: read_meta(fields.take_or_default("Meta")?)?,
         tagged_addresses: read_tagged_addresses(fields.take_or_default("TaggedAddresses")?)?,
@@ -51,7 +61,8 @@ pub(super) fn read_service(body: &[u8], config: &Config) -> Result<(ServiceDefin
     let mut checks = Vec::new();
     for (index, mut fields) in all.into_iter().enumerate() {
         let number = if is_numbered { format!(":{}", index + 1) } else { String::new() };
-        let id = fields.take("CheckID")?.unwrap_or_else(|| format!("service:{}{number}", service.id));
+        let id =
+            fields.take("CheckID")?.unwrap_or_else(|| format!("service:{}{number}", service.id));
         let name = fields.take("Name")?.unwrap_or_else(|| format!("Service '{name}' check"));
         // A check within a service belongs to that service.
         fields.take::<String>("ServiceID")?;
@@ -69,7 +80,9 @@ pub(super) fn read_separate_check(body: &[u8]) -> Result<(Option<String>, LocalC
 }
 
 pub(super) fn read_status(text: &str) -> Result<HealthStatus, ApiError> {
-    let invalid = || ApiError::bad(format!("Invalid check status: {text:?}. Send passing, warning or critical"));
+    let invalid = || {
+        ApiError::bad(format!("Invalid check status: {text:?}. Send passing, warning or critical"))
+    };
     HealthStatus::parse(text).ok_or_else(invalid)
 }
 
@@ -82,7 +95,10 @@ pub(super) fn maintenance_check(service_id: Option<&str>, reason: Option<&str>) 
     let definition = CheckDefinition {
         id,
         name: name.to_owned(),
-        notes: reason.map_or_else(|| format!("This {subject} is in maintenance. No reason was given."), str::to_owned),
+        notes: reason.map_or_else(
+            || format!("This {subject} is in maintenance. No reason was given."),
+            str::to_owned,
+        ),
         kind: CheckKind::Maintenance,
         output_len_max: 0,
         deregister_after: None,
@@ -92,16 +108,22 @@ pub(super) fn maintenance_check(service_id: Option<&str>, reason: Option<&str>) 
 
 fn check_id_len(id: String) -> Result<String, ApiError> {
     if id.len() > ID_LEN_MAX {
-        return Err(ApiError::bad(format!("the id of a service or a check may have at most {ID_LEN_MAX} bytes")));
+        return Err(ApiError::bad(format!(
+            "the id of a service or a check may have at most {ID_LEN_MAX} bytes"
+        )));
     }
     Ok(id)
 }
 
 fn read_host(address: Option<&str>, config: &Config) -> Result<Host, ApiError> {
     match address {
-        Some(text) => text.parse().map_err(|why| ApiError::bad(format!("Invalid service address {text:?}: {why}"))),
+        Some(text) => text
+            .parse()
+            .map_err(|why| ApiError::bad(format!("Invalid service address {text:?}: {why}"))),
         None => config.advertise.clone().ok_or_else(|| {
-            ApiError::bad("the service has no Address: send one, or start the agent with --advertise IP")
+            ApiError::bad(
+                "the service has no Address: send one, or start the agent with --advertise IP",
+            )
         }),
     }
 }
@@ -114,13 +136,19 @@ fn read_meta(meta: BTreeMap<String, Option<String>>) -> Result<BTreeMap<String, 
     for (key, value) in &meta {
         let is_word = key.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
         if !is_word || !(1..=META_KEY_LEN_MAX).contains(&key.len()) {
-            return invalid(format!("the key {key:?} has to be 1 to {META_KEY_LEN_MAX} letters, digits, - or _"));
+            return invalid(format!(
+                "the key {key:?} has to be 1 to {META_KEY_LEN_MAX} letters, digits, - or _"
+            ));
         }
         if key.starts_with("consul-") {
-            return invalid(format!("rename the key {key:?}, because the prefix consul- is reserved"));
+            return invalid(format!(
+                "rename the key {key:?}, because the prefix consul- is reserved"
+            ));
         }
         if value.as_ref().is_some_and(|value| value.len() > META_VALUE_LEN_MAX) {
-            return invalid(format!("the value of {key:?} may have at most {META_VALUE_LEN_MAX} bytes"));
+            return invalid(format!(
+                "the value of {key:?} may have at most {META_VALUE_LEN_MAX} bytes"
+            ));
         }
     }
     Ok(meta.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
@@ -141,7 +169,10 @@ fn read_tagged_addresses(
 
 fn read_weights(object: Map<String, Value>) -> Result<Weights, ApiError> {
     let mut fields = BodyFields::of(object);
-    let weights = Weights { passing: fields.take_or_default("Passing")?, warning: fields.take_or_default("Warning")? };
+    let weights = Weights {
+        passing: fields.take_or_default("Passing")?,
+        warning: fields.take_or_default("Warning")?,
+    };
     fields.finish()?;
     if weights.passing == 0 {
         return Err(ApiError::bad("Invalid Weights: Passing has to be at least 1"));
@@ -150,10 +181,14 @@ fn read_weights(object: Map<String, Value>) -> Result<Weights, ApiError> {
 }
 
 fn read_check(mut fields: BodyFields, id: String, name: String) -> Result<LocalCheck, ApiError> {
-    if id.starts_with("_service_maintenance:") || ["_node_maintenance", "serfHealth"].contains(&id.as_str()) {
+    if id.starts_with("_service_maintenance:")
+        || ["_node_maintenance", "serfHealth"].contains(&id.as_str())
+    {
         return Err(invalid_check(format!("the id {id:?} is reserved, so choose another one")));
     }
-    let status = fields.take::<String>("Status")?.map_or(Ok(HealthStatus::Critical), |text| read_status(&text))?;
+    let status = fields
+        .take::<String>("Status")?
+        .map_or(Ok(HealthStatus::Critical), |text| read_status(&text))?;
     let output_len_max = fields.take::<usize>("OutputMaxSize")?.filter(|len| *len > 0);
     let deregister_after = fields.take_duration("DeregisterCriticalServiceAfter")?;
     let definition = CheckDefinition {
@@ -174,7 +209,9 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     let timeout = fields.take_duration("Timeout")?.unwrap_or(TIMEOUT_DEFAULT);
     let thresholds = read_thresholds(&mut fields)?;
     let http = read_http(&mut fields)?.map(HealthProbe::Http);
-    let with_host = |address: String| if address.starts_with(':') { format!("localhost{address}") } else { address };
+    let with_host = |address: String| {
+        if address.starts_with(':') { format!("localhost{address}") } else { address }
+    };
     let tcp = fields.take("TCP")?.map(with_host).map(HealthProbe::Tcp);
     fields.finish()?;
 
@@ -182,32 +219,55 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
         (Some(ttl), None, None) => Ok(CheckKind::Ttl(ttl)),
         (None, Some(probe), Some(interval)) => {
             probe.validate().map_err(|why| invalid_check(why.to_string()))?;
-            Ok(CheckKind::Probe { probe, interval: interval.max(INTERVAL_MIN), timeout, thresholds })
+            Ok(CheckKind::Probe {
+                probe,
+                interval: interval.max(INTERVAL_MIN),
+                timeout,
+                thresholds,
+            })
         }
-        _ => Err(invalid_check("send either a TTL, or an Interval together with HTTP or TCP".to_owned())),
+        _ => Err(invalid_check(
+            "send either a TTL, or an Interval together with HTTP or TCP".to_owned(),
+        )),
     }
 }
 
 fn read_thresholds(fields: &mut BodyFields) -> Result<Thresholds, ApiError> {
     let successes = fields.take_or_default("SuccessBeforePassing")?;
     let failures = fields.take_or_default("FailuresBeforeCritical")?;
-    let failures_before_warning = fields.take("FailuresBeforeWarning")?.filter(|count| *count > 0).unwrap_or(failures);
+    let failures_before_warning =
+        fields.take("FailuresBeforeWarning")?.filter(|count| *count > 0).unwrap_or(failures);
     if failures_before_warning > failures {
-        return Err(invalid_check("FailuresBeforeWarning must not exceed FailuresBeforeCritical".to_owned()));
+        return Err(invalid_check(
+            "FailuresBeforeWarning must not exceed FailuresBeforeCritical".to_owned(),
+        ));
     }
     Ok(Thresholds { successes, failures_before_warning, failures })
 }
 
 fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
     let mut headers = Vec::new();
-    for (name, values) in fields.take_or_default::<BTreeMap<String, Option<Vec<String>>>>("Header")? {
+    for (name, values) in
+        fields.take_or_default::<BTreeMap<String, Option<Vec<String>>>>("Header")?
+    {
         headers.extend(values.into_iter().flatten().map(|value| (name.clone(), value)));
     }
     let method = fields.take("Method")?.unwrap_or_else(|| "GET".to_owned());
     let body = fields.take_or_default("Body")?;
     let verifies_certificate = !fields.take_or_default::<bool>("TLSSkipVerify")?;
-    let redirects = if fields.take_or_default("DisableRedirects")? { Redirects::Fail } else { Redirects::Follow };
-    Ok(fields.take("HTTP")?.map(|url| HttpProbe { url, method, headers, body, verifies_certificate, redirects }))
+    let redirects = if fields.take_or_default("DisableRedirects")? {
+        Redirects::Fail
+    } else {
+        Redirects::Follow
+    };
+    Ok(fields.take("HTTP")?.map(|url| HttpProbe {
+        url,
+        method,
+        headers,
+        body,
+        verifies_certificate,
+        redirects,
+    }))
 }
 
 fn invalid_check(why: String) -> ApiError {

@@ -6,7 +6,11 @@ use super::response::ApiError;
 
 /// Parses a duration that is not negative. `field` names it in the error.
 pub(super) fn parse(field: &str, text: &str) -> Result<Duration, ApiError> {
-    let bad = || ApiError::bad(format!("{field} has to be a duration such as 500ms, 10s or 1m30s, not {text:?}"));
+    let bad = || {
+        ApiError::bad(format!(
+            "{field} has to be a duration such as 500ms, 10s or 1m30s, not {text:?}"
+        ))
+    };
     sum(text).ok_or_else(bad)
 }
 
@@ -43,7 +47,9 @@ mod tests {
 
     #[test]
     fn durations_are_read_as_go_reads_them() {
-        for (text, ms) in [("0", 0), ("15000ms", 15_000), ("1m30s", 90_000), ("0.001s", 1), (".5h", 1_800_000)] {
+        for (text, ms) in
+            [("0", 0), ("15000ms", 15_000), ("1m30s", 90_000), ("0.001s", 1), (".5h", 1_800_000)]
+        {
             assert_eq!(sum(text), Some(Duration::from_millis(ms)), "{text}");
         }
         for text in ["", "10", "s", "-1s", "1.2.3s", "1d", "1s2", "99999999999999999999h"] {

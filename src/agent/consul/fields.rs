@@ -15,7 +15,9 @@ pub(super) struct BodyFields(BTreeMap<String, (String, Value)>);
 
 impl BodyFields {
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
-        serde_json::from_slice(body).map(Self::of).map_err(|why| ApiError::bad(format!("Request decode failed: {why}")))
+        serde_json::from_slice(body)
+            .map(Self::of)
+            .map_err(|why| ApiError::bad(format!("Request decode failed: {why}")))
     }
 
     pub fn of(object: Map<String, Value>) -> Self {
@@ -25,10 +27,15 @@ impl BodyFields {
 
     pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, ApiError> {
         let value = self.0.remove(&normalise(name)).map(|(_, value)| serde_json::from_value(value));
-        value.transpose().map_err(|why| ApiError::bad(format!("Request decode failed: {name}: {why}")))
+        value
+            .transpose()
+            .map_err(|why| ApiError::bad(format!("Request decode failed: {name}: {why}")))
     }
 
-    pub fn take_or_default<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, ApiError> {
+    pub fn take_or_default<T: DeserializeOwned + Default>(
+        &mut self,
+        name: &str,
+    ) -> Result<T, ApiError> {
         Ok(self.take(name)?.unwrap_or_default())
     }
 
@@ -50,16 +57,20 @@ impl BodyFields {
     /// Rejects the remaining fields, unless they are empty: many clients send every field that
     /// Consul has.
     pub fn finish(self) -> Result<(), ApiError> {
-        let Some((key, (name, _))) = self.0.iter().find(|(_, (_, value))| !is_void(value)) else { return Ok(()) };
+        let Some((key, (name, _))) = self.0.iter().find(|(_, (_, value))| !is_void(value)) else {
+            return Ok(());
+        };
         let advice = match key.as_str() {
             "args" | "scriptargs" | "script" | "shell" | "dockercontainerid" => {
-                "it never runs a command. Use an HTTP, TCP or TTL check, or `quorate run --check-command`"
+                "it never runs a command. Use an HTTP, TCP or TTL check, or `quorate run \
+                 --check-command`"
             }
-            "grpc" | "grpcusetls" | "h2ping" | "udp" | "osservice" | "aliasnode" | "aliasservice" | "tcpusetls" => {
-                "use an HTTP, TTL or plain TCP check"
-            }
+            "grpc" | "grpcusetls" | "h2ping" | "udp" | "osservice" | "aliasnode"
+            | "aliasservice" | "tcpusetls" => "use an HTTP, TTL or plain TCP check",
             "connect" | "proxy" | "kind" => "there is no service mesh, so register a plain service",
-            "tlsservername" => "put that name into the URL, or replace the field with TLSSkipVerify",
+            "tlsservername" => {
+                "put that name into the URL, or replace the field with TLSSkipVerify"
+            }
             _ => "check its spelling, or leave it out. docs/coming-from-consul.md lists the fields",
         };
         Err(ApiError::bad(format!("Quorate's agent does not support the field {name:?}: {advice}")))
@@ -79,8 +90,8 @@ fn is_void(value: &Value) -> bool {
         Value::String(text) => text.is_empty() || text == "0s",
         Value::Array(items) => items.is_empty(),
         // An empty `SidecarService` asks for a proxy with default settings.
-        Value::Object(fields) => {
-            fields.iter().all(|(name, it)| is_void(it) && (it.is_null() || normalise(name) != "sidecarservice"))
-        }
+        Value::Object(fields) => fields
+            .iter()
+            .all(|(name, it)| is_void(it) && (it.is_null() || normalise(name) != "sidecarservice")),
     }
 }

@@ -44,7 +44,12 @@ pub(super) struct Key {
 
 impl Content {
     /// Returns the command that gives a name this content, and locks it if there is a lease.
-    pub fn register(&self, name: &Name, lease: Option<&LeaseId>, condition: Condition) -> Result<Action, ApiError> {
+    pub fn register(
+        &self,
+        name: &Name,
+        lease: Option<&LeaseId>,
+        condition: Condition,
+    ) -> Result<Action, ApiError> {
         let name = name.clone();
         let owner = self.owner(lease)?;
         let meta = self.meta()?;
@@ -63,11 +68,18 @@ impl Content {
 
     pub fn meta(&self) -> Result<Meta, ApiError> {
         let flags = (self.flags != 0).then(|| self.flags.to_string());
-        let encode = |meta: ContentMeta| json!(ContentMeta { flags: flags.clone(), ..meta }).to_string().parse().ok();
+        let encode = |meta: ContentMeta| {
+            json!(ContentMeta { flags: flags.clone(), ..meta }).to_string().parse().ok()
+        };
         let text = String::from_utf8(self.value.clone()).ok();
         // Escapes can make text six times as long.
         text.and_then(|text| encode(ContentMeta { value: Some(text), ..ContentMeta::default() }))
-            .or_else(|| encode(ContentMeta { base64: Some(BASE64.encode(&self.value)), ..ContentMeta::default() }))
+            .or_else(|| {
+                encode(ContentMeta {
+                    base64: Some(BASE64.encode(&self.value)),
+                    ..ContentMeta::default()
+                })
+            })
             .ok_or_else(ApiError::too_large)
     }
 
@@ -78,19 +90,24 @@ impl Content {
             Some(text) => text.into_bytes(),
             None => BASE64.decode(meta.base64?.as_bytes()).ok()?,
         };
-        let content = Self { value, flags: meta.flags.map_or(Some(0), |flags| flags.parse().ok())? };
-        (content.owner(entry.lease.as_ref()).ok()?.as_str() == entry.holder_text()).then_some(content)
+        let content =
+            Self { value, flags: meta.flags.map_or(Some(0), |flags| flags.parse().ok())? };
+        (content.owner(entry.lease.as_ref()).ok()?.as_str() == entry.holder_text())
+            .then_some(content)
     }
 }
 
 impl Key {
     pub fn of(entry: Entry) -> Result<Self, ApiError> {
         let own = Content::of(&entry);
-        let Holder::Owner(name, owner) = entry.holder else { return Err(ApiError::unexpected(&entry.holder)) };
+        let Holder::Owner(name, owner) = entry.holder else {
+            return Err(ApiError::unexpected(&entry.holder));
+        };
         Ok(Self {
             name,
             is_foreign: own.is_none(),
-            content: own.unwrap_or_else(|| Content { value: String::from(owner).into_bytes(), flags: 0 }),
+            content: own
+                .unwrap_or_else(|| Content { value: String::from(owner).into_bytes(), flags: 0 }),
             lease: entry.lease,
             token: entry.token,
             revision: entry.revision,
@@ -118,7 +135,10 @@ impl Key {
             "ModifyIndex": self.index(),
         });
         if let Some(lease) = self.lease.as_ref().filter(|_| !self.has_lapsed) {
-            pair["Session"] = self.session().map_or_else(|| lease.to_string(), |session| session.to_string()).into();
+            pair["Session"] = self
+                .session()
+                .map_or_else(|| lease.to_string(), |session| session.to_string())
+                .into();
         }
         pair
     }

@@ -60,7 +60,9 @@ impl SharedLimits {
     pub async fn reserve(&self, body: &mut ResponseBody) -> Result<(), ApiError> {
         let missing = body.missing_room() as u32;
         if missing > 0 {
-            let room = timeout(QUEUE_TIMEOUT, self.response_bytes.clone().acquire_many_owned(missing)).await;
+            let room =
+                timeout(QUEUE_TIMEOUT, self.response_bytes.clone().acquire_many_owned(missing))
+                    .await;
             body.add_room(room.ok().and_then(Result::ok).ok_or_else(busy)?);
         }
         Ok(())
@@ -110,8 +112,13 @@ impl FairQueue {
 
     /// Waits behind the token's requests for the same prefix first. So many lists of one prefix
     /// hardly delay a list of another one, even in a cluster without access tokens.
-    pub async fn wait_with_prefix(&self, token: &AccessToken, prefix: &str) -> Result<Turn<'_>, ApiError> {
-        let of_prefix = timeout(self.wait_max, self.share_of((token, prefix)).acquire_owned()).await;
+    pub async fn wait_with_prefix(
+        &self,
+        token: &AccessToken,
+        prefix: &str,
+    ) -> Result<Turn<'_>, ApiError> {
+        let of_prefix =
+            timeout(self.wait_max, self.share_of((token, prefix)).acquire_owned()).await;
         let _of_prefix = of_prefix.map_err(|_| busy())?;
         self.wait(token).await
     }
@@ -137,5 +144,9 @@ impl FairQueue {
 }
 
 fn busy() -> ApiError {
-    ApiError::new(500, "not applied: the agent is overloaded or its servers are slow; try again, or raise its --memory")
+    ApiError::new(
+        500,
+        "not applied: the agent is overloaded or its servers are slow; try again, or raise its \
+         --memory",
+    )
 }

@@ -47,11 +47,14 @@ pub(super) async fn read_page<'a>(
     after: Option<String>,
 ) -> Result<KeyPage<'a>, ApiError> {
     let turn = api.limits.pages.wait_with_prefix(registry.token, prefix).await?;
-    let query = Query::Names { page: Page { prefix: prefix.to_owned(), after, limit: PAGE_LIMIT_MAX } };
+    let query =
+        Query::Names { page: Page { prefix: prefix.to_owned(), after, limit: PAGE_LIMIT_MAX } };
     let call = Call::query(registry.client.mode(), &query).with_access_token(registry.token);
     let reply = Box::pin(registry.client.call(call)).await?;
 
-    let Answer::Entries { entries, next } = reply.value else { return Err(ApiError::unexpected(&reply.value)) };
+    let Answer::Entries { entries, next } = reply.value else {
+        return Err(ApiError::unexpected(&reply.value));
+    };
     let keys = entries.into_iter().map(Key::of).collect::<Result<_, _>>()?;
     Ok(KeyPage { keys, next, revision: reply.revision, _turn: turn })
 }
@@ -78,7 +81,8 @@ pub(super) async fn read_list(
                 // A list that waits holds no memory, so it has to start over.
                 drop(page);
                 writer = ListWriter::new(api, request, prefix);
-                turn_to_grow = Some(api.limits.growing_lists.wait_with_prefix(registry.token, prefix).await?);
+                turn_to_grow =
+                    Some(api.limits.growing_lists.wait_with_prefix(registry.token, prefix).await?);
                 continue;
             }
         }
@@ -114,7 +118,10 @@ impl<'a> ListWriter<'a> {
     /// Returns a name up to the first separator after the prefix.
     fn shorten<'n>(&self, name: &'n str) -> &'n str {
         let separator = self.request.get("separator").unwrap_or_default();
-        let at = name.strip_prefix(self.prefix).and_then(|rest| rest.find(separator)).filter(|_| !separator.is_empty());
+        let at = name
+            .strip_prefix(self.prefix)
+            .and_then(|rest| rest.find(separator))
+            .filter(|_| !separator.is_empty());
         at.map_or(name, |at| &name[..self.prefix.len() + at + separator.len()])
     }
 

@@ -9,7 +9,9 @@ use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, plain, typed};
 use super::shapes::{Shapes, agent_service};
 use crate::health::HealthStatus;
-use crate::registrations::{LocalCheck, LocalRegistration, RegistrationError, RegistrationTable, Requester};
+use crate::registrations::{
+    LocalCheck, LocalRegistration, RegistrationError, RegistrationTable, Requester,
+};
 
 /// The services whose health is requested.
 #[derive(Clone, Copy, Debug)]
@@ -18,28 +20,47 @@ pub(super) enum HealthSelector<'a> {
     Name(&'a str),
 }
 
-pub(super) async fn services(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn services(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let requester = reader(api, request).await;
     respond(api, request, 200, |table| {
-        table.readable(&requester).filter_map(|row| Some((row.service_id()?, show_service(api, row)?))).collect()
+        table
+            .readable(&requester)
+            .filter_map(|row| Some((row.service_id()?, show_service(api, row)?)))
+            .collect()
     })
     .await
 }
 
-pub(super) async fn checks(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn checks(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let requester = reader(api, request).await;
-    respond(api, request, 200, |table| table.readable(&requester).flat_map(|row| show_checks(api, row)).collect()).await
+    respond(api, request, 200, |table| {
+        table.readable(&requester).flat_map(|row| show_checks(api, row)).collect()
+    })
+    .await
 }
 
 /// Returns one service. With `?hash` the request blocks while the service has that hash.
-pub(super) async fn service(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn service(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&["hash", "wait"])?;
     let deadline = request.wait_deadline()?;
     let requester = reader(api, request).await;
     let find = |table: &RegistrationTable| {
-        let mut service = show_service(api, table.readable(&requester).find(|row| row.service_id() == Some(id))?)?;
+        let mut service = show_service(
+            api,
+            table.readable(&requester).find(|row| row.service_id() == Some(id))?,
+        )?;
         let content_hash = hash(service.to_string());
         service["ContentHash"] = content_hash.to_string().into();
         Some((content_hash, service))
@@ -48,7 +69,8 @@ pub(super) async fn service(api: &ConsulApi, request: &ConsulRequest, id: &str) 
     let known = request.get("hash").and_then(|known| known.parse().ok());
     let mut changes = api.registrar.changes();
     let changed = async {
-        while api.registrar.read(find).is_some_and(|(content_hash, _)| Some(content_hash) == known) {
+        while api.registrar.read(find).is_some_and(|(content_hash, _)| Some(content_hash) == known)
+        {
             let _ = changes.changed().await;
         }
     };
@@ -59,7 +81,8 @@ pub(super) async fn service(api: &ConsulApi, request: &ConsulRequest, id: &str) 
     }
 
     let found = api.registrar.read(find);
-    let (content_hash, service) = found.ok_or_else(|| RegistrationError::UnknownService(id.to_owned()))?;
+    let (content_hash, service) =
+        found.ok_or_else(|| RegistrationError::UnknownService(id.to_owned()))?;
     let mut response = request.json(&service);
     response.headers_mut().insert("x-consul-contenthash", content_hash.into());
     Ok(response)
@@ -73,13 +96,15 @@ pub(super) async fn health(
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["format"])?;
     let requester = reader(api, request).await;
-    let (code, reason) = api.registrar.read(|table| match &select(table, &requester, selector)[..] {
-        [] => (404, "no such service is registered with this agent"),
-        selected => aggregate(&selected.concat()),
-    });
+    let (code, reason) =
+        api.registrar.read(|table| match &select(table, &requester, selector)[..] {
+            [] => (404, "no such service is registered with this agent"),
+            selected => aggregate(&selected.concat()),
+        });
 
     let describe = |table: &RegistrationTable| {
-        let mut entries = select(table, &requester, selector).into_iter().map(|rows| health_entry(api, &rows));
+        let mut entries =
+            select(table, &requester, selector).into_iter().map(|rows| health_entry(api, &rows));
         let absent = json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null });
         match selector {
             HealthSelector::Id(_) => entries.next().unwrap_or(absent),
@@ -145,7 +170,11 @@ fn show_checks<'a>(api: &ConsulApi, row: &'a LocalRegistration) -> Vec<(&'a str,
     let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index: 0 };
     let instance = row.service.as_ref().and_then(|service| service.instance(&api.config));
     let show = |check: &'a LocalCheck| {
-        let mut shown = shapes.check(&api.config.node_name, &check.summary(row.service.is_none()), instance.as_ref());
+        let mut shown = shapes.check(
+            &api.config.node_name,
+            &check.summary(row.service.is_none()),
+            instance.as_ref(),
+        );
         shown["Output"] = check.output.as_str().into();
         (check.id(), shown)
     };
@@ -168,7 +197,9 @@ async fn respond(
     describe: impl Fn(&RegistrationTable) -> Value,
 ) -> Result<HttpResponse, ApiError> {
     api.respond_within_budget(request, |writer| {
-        Ok(writer.value(&api.registrar.read(&describe)).map(|body| typed(code, "application/json", body)))
+        Ok(writer
+            .value(&api.registrar.read(&describe))
+            .map(|body| typed(code, "application/json", body)))
     })
     .await
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_api::{Answer, ChangedBody, Consistency, Mode, Name, NameSelection, Query, Refusal, Revision};
+use quorate_api::{
+    Answer, ChangedBody, Consistency, Mode, Name, NameSelection, Query, Refusal, Revision,
+};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -50,7 +52,11 @@ struct Baseline {
     lock: Option<(SessionId, bool)>,
 }
 
-pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    key: &str,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&["recurse", "keys", "separator", "raw", "index", "wait"])?;
     let is_stale = !request.is_consistent()? && request.has("stale");
     let selection = match request.is_for_prefix() {
@@ -66,7 +72,14 @@ pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> 
     if blocking.is_some() {
         registry.queue = &api.limits.confirmations;
     }
-    let read = KeyRead { api, request, registry, selection, is_stale, has_several_pages: AtomicBool::new(false) };
+    let read = KeyRead {
+        api,
+        request,
+        registry,
+        selection,
+        is_stale,
+        has_several_pages: AtomicBool::new(false),
+    };
     let found = match blocking {
         Some(blocking) => read.wait(blocking).await?,
         // With the check, a blocking query that follows this list does not have to read it again.
@@ -98,10 +111,15 @@ impl KeyRead<'_> {
     ///
     /// `consul lock` learns that it may have lost its lock only from the failure of this read. So
     /// only a server's response lets it go on, and not a watch that is silent.
-    async fn confirm_until(&self, index: u64, mut is_over: watch::Receiver<bool>) -> Result<Found, ApiError> {
+    async fn confirm_until(
+        &self,
+        index: u64,
+        mut is_over: watch::Receiver<bool>,
+    ) -> Result<Found, ApiError> {
         let mut changes = self.api.catalogs.names.name_changes();
         let last_read = self.api.last_read(self.id()).filter(|last| last.index == index);
-        let mut baseline = last_read.and_then(|last| last.check).map(|check| Baseline { check, lock: None });
+        let mut baseline =
+            last_read.and_then(|last| last.check).map(|check| Baseline { check, lock: None });
         let mut confirmed = Instant::now();
         let mut failure = None;
         loop {
@@ -117,7 +135,9 @@ impl KeyRead<'_> {
                 biased;
                 result = self.read_if_changed(&mut baseline) => result,
                 // An attempt that was cut short explains less than the one before it.
-                () = self.expire(&mut confirmed) => Err(failure.take().unwrap_or(ApiError::new(500, "timed out"))),
+                () = self.expire(&mut confirmed) => {
+                    Err(failure.take().unwrap_or(ApiError::new(500, "timed out")))
+                }
             };
 
             let limit = confirmed + CONFIRM_TIMEOUT;
@@ -131,7 +151,10 @@ impl KeyRead<'_> {
                 }
                 Err(error) if must_respond || !error.may_pass() => return Err(error),
                 Err(error) if Instant::now() >= limit && !self.is_stale => {
-                    return Err(ApiError::new(500, format!("no server has confirmed this read for 5 s: {error}")));
+                    return Err(ApiError::new(
+                        500,
+                        format!("no server has confirmed this read for 5 s: {error}"),
+                    ));
                 }
                 Err(error) => failure = Some(error),
             }
@@ -159,7 +182,10 @@ impl KeyRead<'_> {
     }
 
     /// Advances the baseline if a server confirms it, and otherwise reads the keys.
-    async fn read_if_changed(&self, baseline: &mut Option<Baseline>) -> Result<Option<Found>, ApiError> {
+    async fn read_if_changed(
+        &self,
+        baseline: &mut Option<Baseline>,
+    ) -> Result<Option<Found>, ApiError> {
         let check = self.check(baseline.as_ref()).await?;
         if let (Some(baseline), Some(check)) = (baseline, &check)
             && !check.changed
@@ -172,14 +198,19 @@ impl KeyRead<'_> {
         self.once(check).await.map(Some)
     }
 
-    async fn check(&self, baseline: Option<&Baseline>) -> Result<Option<Arc<ChangedBody>>, ApiError> {
+    async fn check(
+        &self,
+        baseline: Option<&Baseline>,
+    ) -> Result<Option<Arc<ChangedBody>>, ApiError> {
         let since = baseline.and_then(|baseline| baseline.check.position.as_deref());
         Ok(self.registry.check_changed(&self.selection, since).await?.map(Arc::new))
     }
 
     async fn has_same_lock(&self, baseline: &Baseline) -> Result<bool, ApiError> {
         match baseline.lock.filter(|_| !self.is_stale) {
-            Some((session, had_lapsed)) => Ok(has_lapsed(&self.registry, &session).await? == had_lapsed),
+            Some((session, had_lapsed)) => {
+                Ok(has_lapsed(&self.registry, &session).await? == had_lapsed)
+            }
             None => Ok(true),
         }
     }
@@ -192,16 +223,22 @@ impl KeyRead<'_> {
         }
     }
 
-    async fn one_key(&self, name: &Name, check: Option<Arc<ChangedBody>>) -> Result<Found, ApiError> {
+    async fn one_key(
+        &self,
+        name: &Name,
+        check: Option<Arc<ChangedBody>>,
+    ) -> Result<Found, ApiError> {
         let (key, revision) = read_key(&self.registry, name).await?;
         // Patroni blocks at the `ModifyIndex` of its leader's key, not at the header's index.
         let own_index = key.as_ref().map(Key::index);
         // A key's own index is remembered, so that the index still rises when the key is deleted.
         let index = own_index.unwrap_or_else(|| fresh_index(&revision));
-        let index = self.api.remember(self.id(), LastRead { digest: hash(&key), index, check: None });
+        let index =
+            self.api.remember(self.id(), LastRead { digest: hash(&key), index, check: None });
 
         let lock = key.as_ref().and_then(|key| Some((key.session()?, key.has_lapsed)));
-        let baseline = check.filter(|check| check.precedes(&revision)).map(|check| Baseline { check, lock });
+        let baseline =
+            check.filter(|check| check.precedes(&revision)).map(|check| Baseline { check, lock });
         let response = match key {
             None => plain(404, "text/plain", ""),
             Some(key) if self.request.has("raw") => plain(200, "text/plain", key.content.value),
@@ -210,16 +247,28 @@ impl KeyRead<'_> {
         Ok(Found { response, index: own_index.unwrap_or(index), baseline })
     }
 
-    async fn list(&self, prefix: &str, mut check: Option<Arc<ChangedBody>>) -> Result<Found, ApiError> {
+    async fn list(
+        &self,
+        prefix: &str,
+        mut check: Option<Arc<ChangedBody>>,
+    ) -> Result<Found, ApiError> {
         let on_page = |page: &KeyPage<'_>| {
             check.take_if(|check| !check.precedes(&page.revision));
             self.has_several_pages.fetch_or(page.next.is_some(), Ordering::Relaxed);
         };
         let list = read_list(self.api, &self.registry, self.request, prefix, on_page).await?;
 
-        let result = LastRead { digest: list.digest, index: fresh_index(&list.revision), check: check.clone() };
+        let result = LastRead {
+            digest: list.digest,
+            index: fresh_index(&list.revision),
+            check: check.clone(),
+        };
         let index = self.api.remember(self.id(), result);
-        Ok(Found { response: list.response, index, baseline: check.map(|check| Baseline { check, lock: None }) })
+        Ok(Found {
+            response: list.response,
+            index,
+            baseline: check.map(|check| Baseline { check, lock: None }),
+        })
     }
 
     /// Returns the number under which the agent remembers the last result of this read.
@@ -245,12 +294,17 @@ fn fresh_index(revision: &Revision) -> u64 {
 
 /// Reads a key, and the revision of the registry. A stale read does not ask about the key's
 /// session.
-pub(super) async fn read_key(registry: &Registry<'_>, name: &Name) -> Result<(Option<Key>, Revision), ApiError> {
+pub(super) async fn read_key(
+    registry: &Registry<'_>,
+    name: &Name,
+) -> Result<(Option<Key>, Revision), ApiError> {
     let reply = registry.query(&Query::Whereis { name: name.clone(), token: None }).await?;
     match reply.value {
         Answer::Entry(entry) => {
             let mut key = Key::of(entry)?;
-            if let Some(session) = key.session().filter(|_| registry.client.options().consistency.is_none()) {
+            if let Some(session) =
+                key.session().filter(|_| registry.client.options().consistency.is_none())
+            {
                 key.has_lapsed = has_lapsed(registry, &session).await?;
             }
             Ok((Some(key), reply.revision))

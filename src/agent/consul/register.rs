@@ -8,7 +8,10 @@ use super::response::{ApiError, HttpResponse, empty};
 use crate::health::HealthStatus;
 use crate::registrations::{RegistrationError, RegistrationTable, Requester};
 
-pub(super) async fn add_service(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn add_service(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&["replace-existing-checks"])?;
     let replaces_checks = request.boolean("replace-existing-checks")?.unwrap_or(false);
     let (service, checks) = read_service(&request.body, &api.config)?;
@@ -29,11 +32,16 @@ pub(super) async fn add_service(api: &ConsulApi, request: &ConsulRequest) -> Res
     Ok(empty(200))
 }
 
-pub(super) async fn add_check(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn add_check(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let (service_id, check) = read_separate_check(&request.body)?;
     let requester = api.verify(&request.token).await?;
-    api.registrar.change(|table| table.register_check(&requester, service_id.as_deref(), check)).await?;
+    api.registrar
+        .change(|table| table.register_check(&requester, service_id.as_deref(), check))
+        .await?;
     Ok(empty(200))
 }
 
@@ -45,7 +53,11 @@ pub(super) async fn remove_service(
     remove(api, request, id, RegistrationTable::deregister_service).await
 }
 
-pub(super) async fn remove_check(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn remove_check(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
     remove(api, request, id, RegistrationTable::deregister_check).await
 }
 
@@ -57,7 +69,9 @@ async fn remove(
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     if id.is_empty() {
-        return Err(ApiError::bad("Missing ID: append the id of the service or the check to the path"));
+        return Err(ApiError::bad(
+            "Missing ID: append the id of the service or the check to the path",
+        ));
     }
     change_existing(api, request, |table, requester| remove(table, requester, id)).await?;
     // This may be a retry, whose first attempt has changed the table but has not been saved.
@@ -83,7 +97,11 @@ pub(super) async fn heartbeat(
             (status, output)
         }
     };
-    match change_existing(api, request, |table, requester| table.heartbeat(requester, id, status, &output)).await {
+    match change_existing(api, request, |table, requester| {
+        table.heartbeat(requester, id, status, &output)
+    })
+    .await
+    {
         // The status is in effect, and the next heartbeat repeats it.
         Ok(()) | Err(RegistrationError::Unsaved(_)) => Ok(empty(200)),
         Err(error) => Err(error.into()),
@@ -97,8 +115,10 @@ pub(super) async fn maintenance(
     service_id: Option<&str>,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["enable", "reason"])?;
-    let enables = request.boolean("enable")?.ok_or_else(|| ApiError::bad("Missing value for enable"))?;
-    let check = maintenance_check(service_id, request.get("reason").filter(|reason| !reason.is_empty()));
+    let enables =
+        request.boolean("enable")?.ok_or_else(|| ApiError::bad("Missing value for enable"))?;
+    let check =
+        maintenance_check(service_id, request.get("reason").filter(|reason| !reason.is_empty()));
     let requester = api.verify(&request.token).await?;
     let changing = api.registrar.change(|table| {
         service_id.map(|id| table.find_service(&requester, id)).transpose()?;
@@ -118,7 +138,8 @@ async fn change_existing(
     request: &ConsulRequest,
     change: impl Fn(&mut RegistrationTable, &Requester) -> Result<(), RegistrationError>,
 ) -> Result<(), RegistrationError> {
-    match api.registrar.change(|table| change(table, &Requester::unverified(&request.token))).await {
+    match api.registrar.change(|table| change(table, &Requester::unverified(&request.token))).await
+    {
         Err(RegistrationError::Unverified(_)) => {
             let requester = api.verify(&request.token).await?;
             api.registrar.change(|table| change(table, &requester)).await

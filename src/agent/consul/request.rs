@@ -36,7 +36,8 @@ const URL_LEN_MAX: usize = 4 * 1024;
 const TOKEN_LEN_MAX: usize = 1024;
 /// The parameters that every request takes. Clients add them to all requests, including those on
 /// which they have no effect in Consul either.
-const COMMON_PARAMETERS: [&str; 7] = ["dc", "token", "pretty", "stale", "cached", "consistent", "near"];
+const COMMON_PARAMETERS: [&str; 7] =
+    ["dc", "token", "pretty", "stale", "cached", "consistent", "near"];
 
 /// A request whose body has been read.
 #[derive(Debug)]
@@ -68,14 +69,20 @@ impl ConsulRequest {
         let (head, body) = request.into_parts();
         check_host(&head, config)?;
         let url = head.uri.path_and_query().map_or("", |url| url.as_str());
-        if url.len() > URL_LEN_MAX || head.uri.query().unwrap_or_default().split('&').count() > PARAMETERS_MAX {
-            let why = format!("the URL is too long: send at most {URL_LEN_MAX} bytes and {PARAMETERS_MAX} parameters");
+        if url.len() > URL_LEN_MAX
+            || head.uri.query().unwrap_or_default().split('&').count() > PARAMETERS_MAX
+        {
+            let why = format!(
+                "the URL is too long: send at most {URL_LEN_MAX} bytes and {PARAMETERS_MAX} \
+                 parameters"
+            );
             return Err(ApiError::bad(why));
         }
         let bad_url = |why| ApiError::bad(format!("cannot decode the URL: {why}"));
         let path = unquote(head.uri.path()).map_err(bad_url)?.into_owned();
         let mut parameters = Vec::new();
-        for pair in head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+        for pair in head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty())
+        {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let decode = |text| unquote_parameter(text).map(String::from).map_err(bad_url);
             parameters.push((decode(name)?, decode(value)?));
@@ -83,17 +90,27 @@ impl ConsulRequest {
         let method = head.method.clone();
         let token = AccessToken::default();
         let body = read_body(body, &path).await?;
-        let prefers_text = head.headers.get(ACCEPT).is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
+        let prefers_text = head
+            .headers
+            .get(ACCEPT)
+            .is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
         let mut request = Self { method, path, token, body, prefers_text, parameters, admission };
         request.token = request.find_token(&head)?;
         let own = config.datacenter.as_str();
-        if let Some(other) = request.all("dc").find(|dc| !dc.is_empty() && !dc.eq_ignore_ascii_case(own)) {
-            let why = format!("there is no datacenter {other:?}: ask for {own:?}, or change the agent's --datacenter");
+        if let Some(other) =
+            request.all("dc").find(|dc| !dc.is_empty() && !dc.eq_ignore_ascii_case(own))
+        {
+            let why = format!(
+                "there is no datacenter {other:?}: ask for {own:?}, or change the agent's \
+                 --datacenter"
+            );
             return Err(ApiError::bad(why));
         }
         for scope in ["X-Consul-Namespace", "X-Consul-Partition"] {
             if head.headers.get(scope).is_some_and(|value| !value.is_empty()) {
-                return Err(ApiError::bad(format!("Quorate's agent does not have {scope}: leave the header out")));
+                return Err(ApiError::bad(format!(
+                    "Quorate's agent does not have {scope}: leave the header out"
+                )));
             }
         }
         Ok(request)
@@ -101,13 +118,23 @@ impl ConsulRequest {
 
     /// Finds the token in the three places that Consul knows, in its order.
     fn find_token(&self, head: &Parts) -> Result<AccessToken, ApiError> {
-        let header = |name: &str| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let header = |name: &str| {
+            head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
+        };
         let own = header("X-Consul-Token");
         let authorization = header(AUTHORIZATION.as_str());
         let bearer = authorization.as_deref().and_then(|value| value.split_once(' '));
-        let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
-        match [self.get("token"), own.as_deref(), bearer].into_iter().flatten().find(|token| !token.is_empty()) {
-            Some(token) if token.len() > TOKEN_LEN_MAX => Err(ApiError::forbidden(&"the access token is too long")),
+        let bearer = bearer
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+            .map(|(_, token)| token.trim());
+        match [self.get("token"), own.as_deref(), bearer]
+            .into_iter()
+            .flatten()
+            .find(|token| !token.is_empty())
+        {
+            Some(token) if token.len() > TOKEN_LEN_MAX => {
+                Err(ApiError::forbidden(&"the access token is too long"))
+            }
             Some(token) => AccessToken::new(token).map_err(|why| ApiError::forbidden(&why)),
             None => Ok(AccessToken::default()),
         }
@@ -122,10 +149,15 @@ impl ConsulRequest {
             _ => name == "wait",
         };
         for (name, value) in &self.parameters {
-            if !known.contains(&name.as_str()) && !COMMON_PARAMETERS.contains(&name.as_str()) && !is_void(name, value) {
-                let takes = known.iter().chain(&COMMON_PARAMETERS).copied().collect::<Vec<_>>().join(", ");
+            if !known.contains(&name.as_str())
+                && !COMMON_PARAMETERS.contains(&name.as_str())
+                && !is_void(name, value)
+            {
+                let takes =
+                    known.iter().chain(&COMMON_PARAMETERS).copied().collect::<Vec<_>>().join(", ");
                 return Err(ApiError::bad(format!(
-                    "Quorate's agent does not have the parameter {name:?} here, and ignores none. This call takes: {takes}"
+                    "Quorate's agent does not have the parameter {name:?} here, and ignores none. \
+                     This call takes: {takes}"
                 )));
             }
         }
@@ -133,7 +165,10 @@ impl ConsulRequest {
     }
 
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.parameters.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.parameters
+            .iter()
+            .filter(move |(known, _)| known == name)
+            .map(|(_, value)| value.as_str())
     }
 
     pub fn get<'a>(&'a self, name: &'a str) -> Option<&'a str> {
@@ -150,7 +185,9 @@ impl ConsulRequest {
     }
 
     pub fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
-        let bad = |text| ApiError::bad(format!("{name} has to be a number from 0 to 2^64 - 1, not {text:?}"));
+        let bad = |text| {
+            ApiError::bad(format!("{name} has to be a number from 0 to 2^64 - 1, not {text:?}"))
+        };
         self.get(name).map(|text| text.parse().map_err(|_| bad(text))).transpose()
     }
 
@@ -160,16 +197,19 @@ impl ConsulRequest {
             None => Ok(None),
             Some("" | "1" | "t" | "true") => Ok(Some(true)),
             Some("0" | "f" | "false") => Ok(Some(false)),
-            Some(other) => Err(ApiError::bad(format!("{name} has to be true or false, not {other:?}"))),
+            Some(other) => {
+                Err(ApiError::bad(format!("{name} has to be true or false, not {other:?}")))
+            }
         }
     }
 
     /// Returns whether the caller asks for a consistent read. Fails if it also allows an old one.
     pub fn is_consistent(&self) -> Result<bool, ApiError> {
-        match ["stale", "cached"].into_iter().find(|name| self.has(name) && self.has("consistent")) {
-            Some(name) => {
-                Err(ApiError::bad(format!("Cannot specify ?{name} with ?consistent, conflicting semantics.")))
-            }
+        match ["stale", "cached"].into_iter().find(|name| self.has(name) && self.has("consistent"))
+        {
+            Some(name) => Err(ApiError::bad(format!(
+                "Cannot specify ?{name} with ?consistent, conflicting semantics."
+            ))),
             None => Ok(self.has("consistent")),
         }
     }
@@ -183,8 +223,16 @@ impl ConsulRequest {
 
     /// Reads `wait`, and returns the time until which the query may block.
     pub fn wait_deadline(&self) -> Result<Instant, ApiError> {
-        let wait = self.get("wait").filter(|wait| !wait.is_empty()).map(|wait| duration::parse("wait", wait));
-        Ok(Instant::now() + wait.transpose()?.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX))
+        let wait = self
+            .get("wait")
+            .filter(|wait| !wait.is_empty())
+            .map(|wait| duration::parse("wait", wait));
+        Ok(Instant::now()
+            + wait
+                .transpose()?
+                .filter(|wait| !wait.is_zero())
+                .unwrap_or(WAIT_DEFAULT)
+                .min(WAIT_MAX))
     }
 
     /// Waits until a blocking query has to respond although nothing has changed. Consul's clients
@@ -193,14 +241,20 @@ impl ConsulRequest {
         if let Some(slot) = self.admission.take_blocking_slot() {
             let _ = timeout_at(deadline, slot.hold()).await;
         } else {
-            tracing::warn!("too many blocking queries: further ones return after 1 s; raise --memory");
+            tracing::warn!(
+                "too many blocking queries: further ones return after 1 s; raise --memory"
+            );
             sleep_until(deadline.min(Instant::now() + WAIT_WITHOUT_SLOT)).await;
         }
     }
 
     /// Returns a 200 with JSON, indented if the caller has asked for that.
     pub fn json(&self, value: &impl Serialize) -> HttpResponse {
-        let text = if self.has("pretty") { serde_json::to_vec_pretty(value) } else { serde_json::to_vec(value) };
+        let text = if self.has("pretty") {
+            serde_json::to_vec_pretty(value)
+        } else {
+            serde_json::to_vec(value)
+        };
         plain(200, "application/json", text.expect("the keys of all maps are strings"))
     }
 }
@@ -208,9 +262,10 @@ impl ConsulRequest {
 /// Keeps foreign web pages from reading the catalog through a browser on this machine.
 fn check_host(head: &Parts, config: &Config) -> Result<(), ApiError> {
     match head.uri.host().or_else(|| head.headers.get(HOST)?.to_str().ok().map(without_port)) {
-        Some(host) if !is_allowed(host, &config.allowed_hosts) => {
-            Err(ApiError::new(403, format!("if {host} is a name of this agent, start it with --allow-host {host}")))
-        }
+        Some(host) if !is_allowed(host, &config.allowed_hosts) => Err(ApiError::new(
+            403,
+            format!("if {host} is a name of this agent, start it with --allow-host {host}"),
+        )),
         Some(_) | None => Ok(()),
     }
 }
@@ -220,15 +275,23 @@ async fn read_body(mut body: Incoming, path: &str) -> Result<Bytes, ApiError> {
         // The chunks are copied, because each one would keep a whole read buffer alive.
         let mut whole = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|why| ApiError::bad(format!("cannot read the body: {why}")))?;
+            let frame =
+                frame.map_err(|why| ApiError::bad(format!("cannot read the body: {why}")))?;
             let chunk = frame.into_data().unwrap_or_default();
             if whole.len() + chunk.len() > BODY_LEN_MAX {
-                let why = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's output are kept anyway";
-                return Err(if path.starts_with("/v1/kv") { ApiError::too_large() } else { ApiError::new(413, why) });
+                let why = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's \
+                    output are kept anyway";
+                return Err(if path.starts_with("/v1/kv") {
+                    ApiError::too_large()
+                } else {
+                    ApiError::new(413, why)
+                });
             }
             whole.extend_from_slice(&chunk);
         }
         Ok(Bytes::from(whole.into_boxed_slice()))
     };
-    timeout(BODY_TIMEOUT, reading).await.map_err(|_| ApiError::new(408, "the body did not arrive within 10 s"))?
+    timeout(BODY_TIMEOUT, reading)
+        .await
+        .map_err(|_| ApiError::new(408, "the body did not arrive within 10 s"))?
 }

@@ -36,11 +36,18 @@ impl ApiError {
     }
 
     pub fn forbidden(why: &impl Display) -> Self {
-        Self::new(403, format!("Permission denied: {why}. Pass a Quorate token as the Consul token"))
+        Self::new(
+            403,
+            format!("Permission denied: {why}. Pass a Quorate token as the Consul token"),
+        )
     }
 
     pub fn too_large() -> Self {
-        Self::new(413, "the value is too large: Quorate keeps about 16,000 bytes of text, or 12,000 of other data")
+        Self::new(
+            413,
+            "the value is too large: Quorate keeps about 16,000 bytes of text, or 12,000 of other \
+             data",
+        )
     }
 
     /// Returns the error for an answer of a server that does not fit its call.
@@ -70,7 +77,9 @@ impl From<Error> for ApiError {
             Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
                 Self::forbidden(&detail.trim_end_matches('.'))
             }
-            Some(Cause::Rejected { code: Code::Malformed | Code::WrongShape, detail }) => Self::bad(detail),
+            Some(Cause::Rejected { code: Code::Malformed | Code::WrongShape, detail }) => {
+                Self::bad(detail)
+            }
             Some(_) | None => Self::new(500, error.to_string()),
         }
     }
@@ -78,7 +87,8 @@ impl From<Error> for ApiError {
 
 impl From<TooLong> for ApiError {
     fn from(_: TooLong) -> Self {
-        let advice = "ask for less, such as a longer prefix or ?keys with a separator, or raise the agent's --memory";
+        let advice = "ask for less, such as a longer prefix or ?keys with a separator, or raise \
+            the agent's --memory";
         Self::new(413, format!("the response does not fit into the agent's memory: {advice}"))
     }
 }
@@ -119,11 +129,16 @@ pub(super) fn empty(status: u16) -> HttpResponse {
 
 fn with_status(status: u16, body: ResponseBody) -> HttpResponse {
     let mut response = Response::new(body);
-    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *response.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response
 }
 
-pub(super) fn plain(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> HttpResponse {
+pub(super) fn plain(
+    status: u16,
+    content_type: &'static str,
+    body: impl Into<Vec<u8>>,
+) -> HttpResponse {
     typed(status, content_type, ResponseBody::short(body.into()))
 }
 
@@ -139,7 +154,10 @@ pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody)
 pub(super) fn with_index(mut response: HttpResponse, index: u64, is_current: bool) -> HttpResponse {
     let headers = response.headers_mut();
     headers.insert("x-consul-index", index.into());
-    headers.insert("x-consul-knownleader", HeaderValue::from_static(if is_current { "true" } else { "false" }));
+    headers.insert(
+        "x-consul-knownleader",
+        HeaderValue::from_static(if is_current { "true" } else { "false" }),
+    );
     headers.insert("x-consul-lastcontact", HeaderValue::from_static("0"));
     response
 }

@@ -38,7 +38,11 @@ pub(super) async fn route(
     let path = request.path.strip_prefix("/v1/").unwrap_or_default();
     if path.starts_with("kv") || path.starts_with("session/") {
         let caller = hash(&request.token);
-        admission.begin(if request.is_for_prefix() { Activity::Prefix(caller) } else { Activity::Key(caller) });
+        admission.begin(if request.is_for_prefix() {
+            Activity::Prefix(caller)
+        } else {
+            Activity::Key(caller)
+        });
         api.check_own_rights(&request.token).await?;
     } else if path.starts_with("agent/") {
         admission.begin(Activity::Key(hash(&request.token)));
@@ -50,7 +54,10 @@ pub(super) async fn route(
             Method::GET => reads::get(api, request, key).await,
             Method::PUT => writes::put(api, request, key).await,
             Method::DELETE => writes::delete(api, request, key).await,
-            _ => Err(ApiError::new(405, format!("method {} not allowed: use GET, PUT or DELETE", request.method))),
+            _ => Err(ApiError::new(
+                405,
+                format!("method {} not allowed: use GET, PUT or DELETE", request.method),
+            )),
         };
     }
     let list = |listing| services::list(api, request, listing);
@@ -79,17 +86,28 @@ pub(super) async fn route(
 }
 
 /// Responds to a request below `agent/`. An id is the rest of the path, and may contain slashes.
-async fn route_agent(api: &ConsulApi, request: &ConsulRequest, path: &str) -> Result<HttpResponse, ApiError> {
+async fn route_agent(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    path: &str,
+) -> Result<HttpResponse, ApiError> {
     let parts = path.split('/').collect::<Vec<_>>();
     let rest = |from: usize| parts[from..].join("/");
-    let heartbeat = |status| async move { register::heartbeat(api, request, &rest(3), status).await };
+    let heartbeat =
+        |status| async move { register::heartbeat(api, request, &rest(3), status).await };
     match (request.method.as_str(), &parts[1..]) {
         ("PUT", ["service", "register"]) => register::add_service(api, request).await,
-        ("PUT", ["service", "deregister", ..]) => register::remove_service(api, request, &rest(3)).await,
-        ("PUT", ["service", "maintenance", ..]) => register::maintenance(api, request, Some(&rest(3))).await,
+        ("PUT", ["service", "deregister", ..]) => {
+            register::remove_service(api, request, &rest(3)).await
+        }
+        ("PUT", ["service", "maintenance", ..]) => {
+            register::maintenance(api, request, Some(&rest(3))).await
+        }
         ("PUT", ["maintenance"]) => register::maintenance(api, request, None).await,
         ("PUT", ["check", "register"]) => register::add_check(api, request).await,
-        ("PUT", ["check", "deregister", ..]) => register::remove_check(api, request, &rest(3)).await,
+        ("PUT", ["check", "deregister", ..]) => {
+            register::remove_check(api, request, &rest(3)).await
+        }
         ("PUT", ["check", "pass", ..]) => heartbeat(Some(HealthStatus::Passing)).await,
         ("PUT", ["check", "warn", ..]) => heartbeat(Some(HealthStatus::Warning)).await,
         ("PUT", ["check", "fail", ..]) => heartbeat(Some(HealthStatus::Critical)).await,
@@ -105,24 +123,34 @@ async fn route_agent(api: &ConsulApi, request: &ConsulRequest, path: &str) -> Re
         ("GET", ["services"]) => local::services(api, request).await,
         ("GET", ["checks"]) => local::checks(api, request).await,
         ("GET", ["service", ..]) => local::service(api, request, &rest(2)).await,
-        ("GET", ["health", "service", "id", ..]) => local::health(api, request, HealthSelector::Id(&rest(4))).await,
-        ("GET", ["health", "service", "name", ..]) => local::health(api, request, HealthSelector::Name(&rest(4))).await,
+        ("GET", ["health", "service", "id", ..]) => {
+            local::health(api, request, HealthSelector::Id(&rest(4))).await
+        }
+        ("GET", ["health", "service", "name", ..]) => {
+            local::health(api, request, HealthSelector::Name(&rest(4))).await
+        }
         _ => Err(not_implemented(api, request, &parts)),
     }
 }
 
 fn not_implemented(api: &ConsulApi, request: &ConsulRequest, parts: &[&str]) -> ApiError {
     let advice = advice(parts, api.client.mode());
-    ApiError::new(501, format!("Quorate's agent does not have {} {:?}: {advice}", request.method, request.path))
+    ApiError::new(
+        501,
+        format!("Quorate's agent does not have {} {:?}: {advice}", request.method, request.path),
+    )
 }
 
 /// Returns what to do in place of a call that the agent lacks.
 fn advice(path: &[&str], mode: Mode) -> String {
     match path {
         ["catalog", "register" | "deregister"] => {
-            "use agent/service/register, or start the service with `quorate run --check URL`".to_owned()
+            "use agent/service/register, or start the service with `quorate run --check URL`"
+                .to_owned()
         }
-        ["agent", "members"] => "agents do not know each other. Use catalog/nodes, or `quorate cluster`".to_owned(),
+        ["agent", "members"] => {
+            "agents do not know each other. Use catalog/nodes, or `quorate cluster`".to_owned()
+        }
         ["txn"] => "there are no transactions. Write one key at a time, with ?cas=".to_owned(),
         ["session", "list" | "node", ..] => {
             format!("sessions are leases, which `quorate lease list --mode {mode}` shows")
@@ -149,7 +177,8 @@ fn redirect(request: &ConsulRequest, query: Option<&str>) -> Option<HttpResponse
         return None;
     }
 
-    let mut location = segments.iter().map(|segment| format!("/{}", quote(segment))).collect::<String>();
+    let mut location =
+        segments.iter().map(|segment| format!("/{}", quote(segment))).collect::<String>();
     location.extend(query.into_iter().flat_map(|query| ["?", query]));
     // After a 301, clients repeat a PUT as a GET or without its body, and report success.
     let mut response = empty(if request.method == Method::PUT { 307 } else { 301 });

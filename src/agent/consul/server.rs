@@ -27,8 +27,10 @@ const HEAD_LEN_MAX: usize = 16 * 1024;
 /// Serves the API for ever. A call is dropped when its caller hangs up.
 pub(crate) async fn serve(listener: TcpListener, api: ConsulApi) {
     let api = Arc::new(api);
-    accept(listener, api.budget.http_connections, |stream, admission| serve_connection(stream, admission, api.clone()))
-        .await;
+    accept(listener, api.budget.http_connections, |stream, admission| {
+        serve_connection(stream, admission, api.clone())
+    })
+    .await;
 }
 
 async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, api: Arc<ConsulApi>) {
@@ -49,7 +51,10 @@ async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, api: &Arc
     // A connection gets no buffers before it has sent something.
     let _ = stream.readable().await;
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_LEN_MAX).title_case_headers(true);
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_LEN_MAX)
+        .title_case_headers(true);
     let service = service_fn(|request| Box::pin(answer(api.clone(), admission.clone(), request)));
     // An error is about this caller alone, and hyper has answered it if that was possible.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
@@ -82,7 +87,10 @@ async fn answer(
                 biased;
                 _ = sent => {}
                 () = api.limits.overdue(len) => {
-                    tracing::warn!(len, "a caller was disconnected because it did not read its response in time");
+                    tracing::warn!(
+                        len,
+                        "a caller was disconnected because it did not read its response in time"
+                    );
                     admission.close();
                 }
             }

@@ -70,7 +70,8 @@ pub(super) async fn list(
     }
 
     if is_consistent && !catalog.read().is_current() {
-        let why = "the agent follows no server with a majority: try again, or leave out ?consistent for its last copy";
+        let why = "the agent follows no server with a majority: try again, or leave out \
+            ?consistent for its last copy";
         return Err(ApiError::new(500, why));
     }
     if is_consistent && api.registrar.client.mode() == Mode::Cp {
@@ -97,20 +98,33 @@ async fn list_from_servers(
 ) -> Result<HttpResponse, ApiError> {
     let service = query.listing.service();
     let anybody = AccessToken::default();
-    let _turn = api.limits.consistent_catalog.wait_with_prefix(&anybody, service.unwrap_or_default()).await?;
+    let _turn = api
+        .limits
+        .consistent_catalog
+        .wait_with_prefix(&anybody, service.unwrap_or_default())
+        .await?;
     // The index is taken first, so that every later change wakes the caller's next query.
     let index = query.listing.index(&api.catalogs.services.read());
     let state = read_groups(&api.registrar.client, &api.config.prefixes, service).await?;
     let version = CopyVersion { index, is_current: state.is_current() };
     let instances = query.instances(&state)?;
-    api.respond_within_budget(request, |writer| Ok(query.respond(&instances, version, "consistent", writer))).await
+    api.respond_within_budget(request, |writer| {
+        Ok(query.respond(&instances, version, "consistent", writer))
+    })
+    .await
 }
 
 impl<'a> Listing<'a> {
     fn service(self) -> Option<&'a str> {
         match self {
-            Self::Instances(service) | Self::Health(service) | Self::Checks(service) => Some(service),
-            Self::Services | Self::Nodes | Self::Node(_) | Self::NodeChecks(_) | Self::ChecksInState(_) => None,
+            Self::Instances(service) | Self::Health(service) | Self::Checks(service) => {
+                Some(service)
+            }
+            Self::Services
+            | Self::Nodes
+            | Self::Node(_)
+            | Self::NodeChecks(_)
+            | Self::ChecksInState(_) => None,
         }
     }
 
@@ -124,20 +138,35 @@ impl<'a> Listing<'a> {
 }
 
 impl<'a> CatalogQuery<'a> {
-    fn read(listing: Listing<'a>, request: &'a ConsulRequest, config: &'a Config) -> Result<Self, ApiError> {
+    fn read(
+        listing: Listing<'a>,
+        request: &'a ConsulRequest,
+        config: &'a Config,
+    ) -> Result<Self, ApiError> {
         match listing {
             _ if listing.service() == Some("") => Err(ApiError::bad("Missing service name")),
             Listing::Node("") | Listing::NodeChecks("") => Err(ApiError::bad("Missing node name")),
-            Listing::ChecksInState(state) if state != "any" && HealthStatus::parse(state).is_none() => {
-                Err(ApiError::bad(format!("there is no state {state:?}: ask for any, passing, warning or critical")))
+            Listing::ChecksInState(state)
+                if state != "any" && HealthStatus::parse(state).is_none() =>
+            {
+                Err(ApiError::bad(format!(
+                    "there is no state {state:?}: ask for any, passing, warning or critical"
+                )))
             }
             Listing::Instances(_) => request.allow(&["index", "wait", "tag"]),
             Listing::Health(_) => request.allow(&["index", "wait", "tag", "passing"]),
             _ => request.allow(&["index", "wait"]),
         }?;
         let tags = request.all("tag").filter(|tag| !tag.is_empty()).collect();
-        let near = request.get("near").map(|near| if near == "_agent" { &config.node_name } else { near });
-        Ok(Self { listing, config, tags, wants_passing: request.boolean("passing")?.unwrap_or(false), near })
+        let near =
+            request.get("near").map(|near| if near == "_agent" { &config.node_name } else { near });
+        Ok(Self {
+            listing,
+            config,
+            tags,
+            wants_passing: request.boolean("passing")?.unwrap_or(false),
+            near,
+        })
     }
 
     /// Returns a text that two queries have in common only if they get the same response.
@@ -164,8 +193,11 @@ impl<'a> CatalogQuery<'a> {
     ) -> Result<HttpResponse, TooLong> {
         let shapes = Shapes { datacenter: self.config.datacenter.as_str(), index: version.index };
         let body = self.body(self.select(instances), shapes, writer)?;
-        let mut response = with_index(typed(200, "application/json", body), version.index, version.is_current);
-        response.headers_mut().insert("x-consul-effective-consistency", HeaderValue::from_static(consistency));
+        let mut response =
+            with_index(typed(200, "application/json", body), version.index, version.is_current);
+        response
+            .headers_mut()
+            .insert("x-consul-effective-consistency", HeaderValue::from_static(consistency));
         Ok(response)
     }
 
@@ -184,7 +216,12 @@ impl<'a> CatalogQuery<'a> {
         selected
     }
 
-    fn body(&self, selected: Vec<&Instance>, shapes: Shapes<'_>, writer: JsonWriter) -> Result<ResponseBody, TooLong> {
+    fn body(
+        &self,
+        selected: Vec<&Instance>,
+        shapes: Shapes<'_>,
+        writer: JsonWriter,
+    ) -> Result<ResponseBody, TooLong> {
         let own_name = self.config.node_name.as_str();
         match self.listing {
             Listing::Services => {
@@ -206,17 +243,26 @@ impl<'a> CatalogQuery<'a> {
                     None if name == own_name => shapes.node(name, &self.config.own_address()),
                     None => return writer.value(&Value::Null),
                 };
-                let services = selected.into_iter().map(|instance| (instance.id(), shapes.service(instance)));
+                let services =
+                    selected.into_iter().map(|instance| (instance.id(), shapes.service(instance)));
                 writer.value(&json!({ "Node": node, "Services": services.collect::<Value>() }))
             }
-            Listing::Instances(_) => writer.array(selected.into_iter().map(|instance| shapes.catalog_entry(instance))),
-            Listing::Health(_) => writer.array(selected.into_iter().map(|instance| shapes.health_entry(instance))),
+            Listing::Instances(_) => {
+                writer.array(selected.into_iter().map(|instance| shapes.catalog_entry(instance)))
+            }
+            Listing::Health(_) => {
+                writer.array(selected.into_iter().map(|instance| shapes.health_entry(instance)))
+            }
             Listing::NodeChecks(name) if selected.is_empty() && name == own_name => {
                 writer.array([shapes.check(name, &node_check(), None)])
             }
-            Listing::NodeChecks(_) | Listing::ChecksInState("any") => write_checks(selected, shapes, writer, |_| true),
+            Listing::NodeChecks(_) | Listing::ChecksInState("any") => {
+                write_checks(selected, shapes, writer, |_| true)
+            }
             Listing::Checks(_) => write_checks(selected, shapes, writer, |check| !check.is_of_node),
-            Listing::ChecksInState(state) => write_checks(selected, shapes, writer, |it| it.status.as_str() == state),
+            Listing::ChecksInState(state) => {
+                write_checks(selected, shapes, writer, |it| it.status.as_str() == state)
+            }
         }
     }
 }

@@ -36,7 +36,12 @@ impl SessionId {
     pub fn random(settings: SessionSettings) -> Self {
         let SessionSettings { ttl, lock_delay, deletes } = settings;
         assert!(ttl.as_millis() < 1 << 31 && lock_delay <= SessionSettings::LOCK_DELAY_MAX);
-        Self(rand::random::<u128>() << 48 | u128::from(deletes) << 47 | ttl.as_millis() << 16 | lock_delay.as_millis())
+        Self(
+            rand::random::<u128>() << 48
+                | u128::from(deletes) << 47
+                | ttl.as_millis() << 16
+                | lock_delay.as_millis(),
+        )
     }
 
     pub fn parse(text: &str) -> Option<Self> {

@@ -30,19 +30,28 @@ enum SessionState {
     Foreign,
 }
 
-pub(super) async fn create(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn create(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let settings = read_settings(&request.body)?;
     let id = SessionId::random(settings);
     let ttl_ms = id.settings().lease_ttl().as_millis() as u64;
     let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
     match api.registry(&request.token).execute(&action).await? {
-        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => Ok(request.json(&json!({ "ID": id.to_string() }))),
+        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+            Ok(request.json(&json!({ "ID": id.to_string() })))
+        }
         other => Err(ApiError::unexpected(&other)),
     }
 }
 
-pub(super) async fn renew(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn renew(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let not_found = || ApiError::new(404, format!("Session id '{}' not found", id.escape_debug()));
     let session = SessionId::parse(id).ok_or_else(not_found)?;
@@ -61,25 +70,39 @@ pub(super) async fn renew(api: &ConsulApi, request: &ConsulRequest, id: &str) ->
     }
 }
 
-pub(super) async fn destroy(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn destroy(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let action = Action::RevokeLease { lease: parse_id(id)?.lease(), by: None };
     match api.registry(&request.token).execute(&action).await? {
-        Outcome::Ended(_) | Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired) => Ok(request.json(&true)),
+        Outcome::Ended(_) | Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired) => {
+            Ok(request.json(&true))
+        }
         Outcome::Refused(Refusal::LeaseForeign) => Err(foreign_session()),
         other => Err(ApiError::unexpected(&other)),
     }
 }
 
-pub(super) async fn info(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn info(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let session = parse_id(id)?;
-    let found = is_alive(&api.registry(&request.token), &session).await?.then(|| describe(api, &session));
+    let found =
+        is_alive(&api.registry(&request.token), &session).await?.then(|| describe(api, &session));
     Ok(with_index(request.json(&found.as_slice()), next_index(0), true))
 }
 
 /// Returns whether a session of the caller's own credential can still take a lock.
-pub(super) async fn is_alive(registry: &Registry<'_>, session: &SessionId) -> Result<bool, ApiError> {
+pub(super) async fn is_alive(
+    registry: &Registry<'_>,
+    session: &SessionId,
+) -> Result<bool, ApiError> {
     match state(registry, session).await? {
         SessionState::Alive => Ok(true),
         SessionState::Ended => Ok(false),
@@ -88,8 +111,12 @@ pub(super) async fn is_alive(registry: &Registry<'_>, session: &SessionId) -> Re
 }
 
 /// Returns whether a session has ended although its lease may live. Asks only if that can be.
-pub(super) async fn has_lapsed(registry: &Registry<'_>, session: &SessionId) -> Result<bool, ApiError> {
-    Ok(lapse_time(registry, session).is_some() && state(registry, session).await? == SessionState::Ended)
+pub(super) async fn has_lapsed(
+    registry: &Registry<'_>,
+    session: &SessionId,
+) -> Result<bool, ApiError> {
+    Ok(lapse_time(registry, session).is_some()
+        && state(registry, session).await? == SessionState::Ended)
 }
 
 /// Returns the time that is left of a lease when its session ends. In `ap` a server may know only
@@ -107,7 +134,9 @@ async fn state(registry: &Registry<'_>, session: &SessionId) -> Result<SessionSt
             let has_lapsed = lapse_time(registry, session).is_some_and(|delay| left < delay);
             Ok(if has_lapsed { SessionState::Ended } else { SessionState::Alive })
         }
-        Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => Ok(SessionState::Ended),
+        Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => {
+            Ok(SessionState::Ended)
+        }
         Answer::Refused(Refusal::LeaseForeign) => Ok(SessionState::Foreign),
         other => Err(ApiError::unexpected(&other)),
     }
@@ -115,15 +144,23 @@ async fn state(registry: &Registry<'_>, session: &SessionId) -> Result<SessionSt
 
 /// Returns the error for a lock without a session. Patroni looks for its first two words.
 pub(super) fn invalid_session(id: &impl Display) -> ApiError {
-    ApiError::new(500, format!("invalid session {:?}: it has ended, or has never existed", id.to_string()))
+    ApiError::new(
+        500,
+        format!("invalid session {:?}: it has ended, or has never existed", id.to_string()),
+    )
 }
 
 pub(super) fn foreign_session() -> ApiError {
-    ApiError::new(403, "Permission denied: the session belongs to another credential. Use the token that created it")
+    ApiError::new(
+        403,
+        "Permission denied: the session belongs to another credential. Use the token that created \
+         it",
+    )
 }
 
 fn parse_id(id: &str) -> Result<SessionId, ApiError> {
-    SessionId::parse(id).ok_or_else(|| ApiError::bad(format!("{id:?} is no id of a session, which is a UUID")))
+    SessionId::parse(id)
+        .ok_or_else(|| ApiError::bad(format!("{id:?} is no id of a session, which is a UUID")))
 }
 
 fn describe(api: &ConsulApi, session: &SessionId) -> Value {
@@ -146,19 +183,24 @@ fn describe(api: &ConsulApi, session: &SessionId) -> Value {
 fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
     let fields = match body.trim_ascii() {
         [] => Map::new(),
-        body => serde_json::from_slice(body).map_err(|why| ApiError::bad(format!("Request decode failed: {why}")))?,
+        body => serde_json::from_slice(body)
+            .map_err(|why| ApiError::bad(format!("Request decode failed: {why}")))?,
     };
-    let mut settings = SessionSettings { ttl: Duration::ZERO, lock_delay: LOCK_DELAY_DEFAULT, deletes: false };
+    let mut settings =
+        SessionSettings { ttl: Duration::ZERO, lock_delay: LOCK_DELAY_DEFAULT, deletes: false };
     for (field, value) in &fields {
         match (field.to_ascii_lowercase().as_str(), value) {
             (_, Value::Null) | ("name" | "node", Value::String(_)) => {}
             ("ttl" | "behavior", Value::String(text)) if text.is_empty() => {}
             ("ttl", Value::String(text)) => settings.ttl = duration::parse("TTL", text)?,
-            ("lockdelay", Value::String(text)) => settings.lock_delay = duration::parse("LockDelay", text)?,
+            ("lockdelay", Value::String(text)) => {
+                settings.lock_delay = duration::parse("LockDelay", text)?
+            }
             ("lockdelay", Value::Number(number)) if number.is_u64() => {
                 // Consul takes a small number for seconds, and any other for nanoseconds.
                 let number = number.as_u64().unwrap_or_default();
-                settings.lock_delay = if number < 1_000 { Duration::from_secs } else { Duration::from_nanos }(number);
+                settings.lock_delay =
+                    if number < 1_000 { Duration::from_secs } else { Duration::from_nanos }(number);
             }
             ("behavior", Value::String(text)) if text == "release" || text == "delete" => {
                 settings.deletes = text == "delete";
@@ -167,13 +209,16 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
             ("checks" | "nodechecks" | "servicechecks", Value::Array(checks)) => {
                 if let Some(check) = checks.iter().find(|check| *check != "serfHealth") {
                     return Err(ApiError::bad(format!(
-                        "a session cannot depend on the check {check}: leave it out, and renew by TTL"
+                        "a session cannot depend on the check {check}: leave it out, and renew by \
+                         TTL"
                     )));
                 }
             }
             _ => {
                 let known = "Name, Node, TTL, LockDelay and Behavior (release or delete)";
-                return Err(ApiError::bad(format!("cannot use {field:?}: {value}. A session takes {known}")));
+                return Err(ApiError::bad(format!(
+                    "cannot use {field:?}: {value}. A session takes {known}"
+                )));
             }
         }
     }
@@ -181,7 +226,8 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
     settings.lock_delay = settings.lock_delay.min(SessionSettings::LOCK_DELAY_MAX);
     if settings.ttl < TTL_MIN || settings.lease_ttl() > Duration::from_millis(TTL_MS_MAX) {
         return Err(ApiError::bad(
-            "a session needs a TTL from 1s to 11h59m, and has to be renewed: send {\"TTL\":\"15s\"}",
+            "a session needs a TTL from 1s to 11h59m, and has to be renewed: send \
+             {\"TTL\":\"15s\"}",
         ));
     }
     Ok(settings)

@@ -68,7 +68,10 @@ impl Shapes<'_> {
         json!({
             "Node": self.node(&node, instance.node_address()),
             "Service": self.service(instance),
-            "Checks": checks_of(instance).iter().map(|it| self.check(&node, it, Some(instance))).collect::<Value>(),
+            "Checks": checks_of(instance)
+                .iter()
+                .map(|it| self.check(&node, it, Some(instance)))
+                .collect::<Value>(),
         })
     }
 
@@ -95,7 +98,8 @@ impl Shapes<'_> {
 /// Returns a service as its own agent shows it.
 pub(super) fn agent_service(instance: &Instance) -> Value {
     let details = instance.details.as_deref();
-    let address = Some(&instance.host).filter(|_| details.is_none_or(|details| details.has_address));
+    let address =
+        Some(&instance.host).filter(|_| details.is_none_or(|details| details.has_address));
     let mut tagged = Map::new();
     for tag in address.map(family_tags).unwrap_or_default() {
         tagged.insert((*tag).to_owned(), json!({ "Address": address, "Port": instance.port }));

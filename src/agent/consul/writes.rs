@@ -43,11 +43,16 @@ enum Step {
     Send(Action),
 }
 
-pub(super) async fn put(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn put(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    key: &str,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&["cas", "acquire", "release", "flags"])?;
     let name = parse_name(key)?;
     let registry = api.registry(&request.token);
-    let content = Content { value: request.body.to_vec(), flags: request.number("flags")?.unwrap_or(0) };
+    let content =
+        Content { value: request.body.to_vec(), flags: request.number("flags")?.unwrap_or(0) };
     content.meta()?;
     let write = match (request.number("cas")?, request.get("acquire"), request.get("release")) {
         (cas, None, None) => KeyWrite::Set { content, cas },
@@ -64,13 +69,21 @@ pub(super) async fn put(api: &ConsulApi, request: &ConsulRequest, key: &str) -> 
             Some(session) => KeyWrite::Release { content, session },
             None => return Ok(request.json(&false)),
         },
-        _ => return Err(ApiError::bad("Conflicting flags: pass only one of cas, acquire and release")),
+        _ => {
+            return Err(ApiError::bad(
+                "Conflicting flags: pass only one of cas, acquire and release",
+            ));
+        }
     };
     let current = read_key(&registry, &name).await?.0;
     Ok(request.json(&write.apply(&registry, &name, current).await?))
 }
 
-pub(super) async fn delete(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn delete(
+    api: &ConsulApi,
+    request: &ConsulRequest,
+    key: &str,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&["cas", "recurse"])?;
     let cas = request.number("cas")?;
     let registry = api.registry(&request.token);
@@ -96,7 +109,11 @@ pub(super) async fn delete(api: &ConsulApi, request: &ConsulRequest, key: &str) 
 }
 
 /// Rejects a prefix with a name that no agent has written, before any of its keys is deleted.
-async fn check_no_foreign_name(api: &ConsulApi, registry: &Registry<'_>, prefix: &str) -> Result<(), ApiError> {
+async fn check_no_foreign_name(
+    api: &ConsulApi,
+    registry: &Registry<'_>,
+    prefix: &str,
+) -> Result<(), ApiError> {
     let mut after = None;
     loop {
         let page = read_page(api, registry, prefix, after).await?;
@@ -133,10 +150,16 @@ async fn delete_pages(
     }
 }
 
-async fn delete_batch(registry: &Registry<'_>, keys: &[Key], deleted: &mut usize) -> Result<(), ApiError> {
-    let unregister = |key: &Key| Action::Unregister { name: key.name.clone(), token: Some(key.token) };
+async fn delete_batch(
+    registry: &Registry<'_>,
+    keys: &[Key],
+    deleted: &mut usize,
+) -> Result<(), ApiError> {
+    let unregister =
+        |key: &Key| Action::Unregister { name: key.name.clone(), token: Some(key.token) };
     let actions = keys.iter().map(unregister).collect::<Vec<_>>();
-    let outcomes = registry.call(Call::batch(registry.client.mode(), &actions).at_most_once()).await?.value;
+    let outcomes =
+        registry.call(Call::batch(registry.client.mode(), &actions).at_most_once()).await?.value;
     let is_deleted = |outcome: &Outcome| *outcome == Outcome::Ended(EndTime::Now);
     *deleted += outcomes.iter().filter(|outcome| is_deleted(outcome)).count();
 
@@ -153,26 +176,44 @@ async fn delete_batch(registry: &Registry<'_>, keys: &[Key], deleted: &mut usize
 
 impl KeyWrite {
     /// Carries the write out, from the key as it was just read. Returns Consul's answer.
-    async fn apply(&self, registry: &Registry<'_>, name: &Name, mut current: Option<Key>) -> Result<bool, ApiError> {
+    async fn apply(
+        &self,
+        registry: &Registry<'_>,
+        name: &Name,
+        mut current: Option<Key>,
+    ) -> Result<bool, ApiError> {
         let deadline = Instant::now() + RACE_TIMEOUT;
         loop {
             let action = match self.decide(name, current.as_ref())? {
-                Step::Answer(answer) => return registry.check_write(name.as_str()).await.map(|()| answer),
+                Step::Answer(answer) => {
+                    return registry.check_write(name.as_str()).await.map(|()| answer);
+                }
                 Step::Send(action) => action,
             };
             match (registry.execute_once(&action).await?, self) {
-                (Outcome::Granted { .. } | Outcome::Held { .. } | Outcome::Ended(EndTime::Now), _) => return Ok(true),
-                (Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired), Self::Acquire { session, .. }) => {
+                (
+                    Outcome::Granted { .. } | Outcome::Held { .. } | Outcome::Ended(EndTime::Now),
+                    _,
+                ) => return Ok(true),
+                (
+                    Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired),
+                    Self::Acquire { session, .. },
+                ) => {
                     return Err(invalid_session(session));
                 }
-                (Outcome::Refused(Refusal::LeaseForeign), _) => return Err(sessions::foreign_session()),
+                (Outcome::Refused(Refusal::LeaseForeign), _) => {
+                    return Err(sessions::foreign_session());
+                }
                 (Outcome::Refused(_) | Outcome::Ended(EndTime::Before), _) => {}
                 (other @ (Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. }), _) => {
                     return Err(ApiError::unexpected(&other));
                 }
             }
             if Instant::now() >= deadline {
-                return Err(ApiError::new(500, "not applied: others have changed this key for 5 s on end; try again"));
+                return Err(ApiError::new(
+                    500,
+                    "not applied: others have changed this key for 5 s on end; try again",
+                ));
             }
             sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
             current = read_key(registry, name).await?.0;
@@ -181,19 +222,23 @@ impl KeyWrite {
 
     fn decide(&self, name: &Name, current: Option<&Key>) -> Result<Step, ApiError> {
         let held_by = current.and_then(|key| key.lease.clone());
-        let is_at = |cas: &Option<u64>| cas.is_none_or(|cas| current.map_or(cas == 0, |key| key.index() == cas));
+        let is_at = |cas: &Option<u64>| {
+            cas.is_none_or(|cas| current.map_or(cas == 0, |key| key.index() == cas))
+        };
         let (content, lease) = match (self, current) {
             (Self::Set { cas, .. }, _) if !is_at(cas) => return Ok(Step::Answer(false)),
             // Its holder may be `quorate lock`, whose program would work beside the next one.
-            (Self::Set { .. } | Self::Delete { .. }, Some(key)) if key.is_foreign => return Err(foreign_name(key)),
+            (Self::Set { .. } | Self::Delete { .. }, Some(key)) if key.is_foreign => {
+                return Err(foreign_name(key));
+            }
             (Self::Acquire { .. } | Self::Release { .. }, Some(key)) if key.is_foreign => {
                 return Ok(Step::Answer(false));
             }
             // With the lease, the value would soon vanish. Without, the lock would be free too
             // early.
             (Self::Set { .. }, Some(key)) if key.has_lapsed => {
-                let why =
-                    "not applied: the key's session has ended, and the key ends after its lock delay; write it then";
+                let why = "not applied: the key's session has ended, and the key ends after its \
+                    lock delay; write it then";
                 return Err(ApiError::new(500, why));
             }
             // Locks are advisory: anybody may change a locked key, and the lock stays.
@@ -203,16 +248,23 @@ impl KeyWrite {
             {
                 (content, Some(session.lease()))
             }
-            (Self::Release { content, session }, _) if held_by == Some(session.lease()) => (content, None),
+            (Self::Release { content, session }, _) if held_by == Some(session.lease()) => {
+                (content, None)
+            }
             (Self::Acquire { .. } | Self::Release { .. }, _) => return Ok(Step::Answer(false)),
             (Self::Delete { .. }, None) => return Ok(Step::Answer(true)),
             (Self::Delete { cas }, Some(_)) if !is_at(cas) => return Ok(Step::Answer(false)),
             (Self::Delete { .. }, Some(key)) => {
-                return Ok(Step::Send(Action::Unregister { name: name.clone(), token: Some(key.token) }));
+                return Ok(Step::Send(Action::Unregister {
+                    name: name.clone(),
+                    token: Some(key.token),
+                }));
             }
         };
         let condition = match current {
-            Some(key) if key.content == *content && lease == held_by => return Ok(Step::Answer(true)),
+            Some(key) if key.content == *content && lease == held_by => {
+                return Ok(Step::Answer(true));
+            }
             Some(key) => Condition::Unchanged(key.revision.clone()),
             None => Condition::Absent,
         };
@@ -221,6 +273,12 @@ impl KeyWrite {
 }
 
 fn foreign_name(Key { name, revision, .. }: &Key) -> ApiError {
-    let advice = format!("Choose another key, or end it with `quorate unregister --mode {} NAME`", revision.mode());
-    ApiError::new(409, format!("{name:?} is a name that was not written through Consul's API. {advice}"))
+    let advice = format!(
+        "Choose another key, or end it with `quorate unregister --mode {} NAME`",
+        revision.mode()
+    );
+    ApiError::new(
+        409,
+        format!("{name:?} is a name that was not written through Consul's API. {advice}"),
+    )
 }

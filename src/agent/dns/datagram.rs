@@ -29,18 +29,26 @@ mod platform {
     /// Makes the kernel attach the destination to each datagram. The IPv6 option also covers the
     /// IPv4 callers of a dual-stack socket.
     pub(crate) fn report_destinations(socket: &Socket, is_ipv4: bool) -> io::Result<()> {
-        let (level, option) =
-            if is_ipv4 { (libc::IPPROTO_IP, libc::IP_PKTINFO) } else { (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO) };
+        let (level, option) = if is_ipv4 {
+            (libc::IPPROTO_IP, libc::IP_PKTINFO)
+        } else {
+            (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)
+        };
         let enabled: libc::c_int = 1;
         let len = size_of_val(&enabled) as libc::socklen_t;
         // SAFETY: the pointer and the length describe `enabled`.
-        match unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const enabled).cast(), len) } {
+        match unsafe {
+            libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const enabled).cast(), len)
+        } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
         }
     }
 
-    pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReturnPath)> {
+    pub(crate) async fn receive(
+        socket: &UdpSocket,
+        buffer: &mut [u8],
+    ) -> io::Result<(usize, ReturnPath)> {
         socket.async_io(Interest::READABLE, || try_receive(socket, buffer)).await
     }
 
@@ -75,11 +83,16 @@ mod platform {
         Ok((len, ReturnPath { caller, control, control_len }))
     }
 
-    pub(crate) async fn send(socket: &UdpSocket, bytes: &[u8], path: &ReturnPath) -> io::Result<usize> {
+    pub(crate) async fn send(
+        socket: &UdpSocket,
+        bytes: &[u8],
+        path: &ReturnPath,
+    ) -> io::Result<usize> {
         let try_send = || {
             let buffers = [IoSlice::new(bytes)];
             let header = MsgHdr::new().with_addr(&path.caller).with_buffers(&buffers);
-            SockRef::from(socket).sendmsg(&header.with_control(&path.control[..path.control_len]), 0)
+            SockRef::from(socket)
+                .sendmsg(&header.with_control(&path.control[..path.control_len]), 0)
         };
         socket.async_io(Interest::WRITABLE, try_send).await
     }
@@ -98,11 +111,18 @@ mod platform {
         Ok(())
     }
 
-    pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReturnPath)> {
+    pub(crate) async fn receive(
+        socket: &UdpSocket,
+        buffer: &mut [u8],
+    ) -> io::Result<(usize, ReturnPath)> {
         socket.recv_from(buffer).await
     }
 
-    pub(crate) async fn send(socket: &UdpSocket, bytes: &[u8], path: &ReturnPath) -> io::Result<usize> {
+    pub(crate) async fn send(
+        socket: &UdpSocket,
+        bytes: &[u8],
+        path: &ReturnPath,
+    ) -> io::Result<usize> {
         socket.send_to(bytes, path).await
     }
 }

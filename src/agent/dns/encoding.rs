@@ -31,7 +31,10 @@ pub(super) fn fit(mut response: Message, limit: u16) -> Option<Vec<u8>> {
         response.answers = in_order;
         return Some(encode(&response, limit)?.0);
     }
-    if !in_order.iter().any(|record| matches!(record.record_type(), RecordType::A | RecordType::AAAA)) {
+    if !in_order
+        .iter()
+        .any(|record| matches!(record.record_type(), RecordType::A | RecordType::AAAA))
+    {
         return Some(bytes);
     }
 

@@ -66,7 +66,12 @@ pub(super) struct HostReader<'a> {
 impl HostCache {
     pub fn new(domain: String) -> Arc<Self> {
         let extra_threads = Semaphore::new(EXTRA_THREADS_MAX);
-        Arc::new(Self { hosts: Mutex::default(), threads: Semaphore::new(THREADS_MAX), extra_threads, domain })
+        Arc::new(Self {
+            hosts: Mutex::default(),
+            threads: Semaphore::new(THREADS_MAX),
+            extra_threads,
+            domain,
+        })
     }
 
     pub fn reader(self: &Arc<Self>) -> HostReader<'_> {
@@ -77,14 +82,25 @@ impl HostCache {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn drain(self: Arc<Self>, queue: Arc<Mutex<Vec<String>>>, is_extra: bool, _running: watch::Sender<()>) {
-        let Ok(_permit) = is_extra.then(|| self.extra_threads.try_acquire()).transpose() else { return };
+    async fn drain(
+        self: Arc<Self>,
+        queue: Arc<Mutex<Vec<String>>>,
+        is_extra: bool,
+        _running: watch::Sender<()>,
+    ) {
+        let Ok(_permit) = is_extra.then(|| self.extra_threads.try_acquire()).transpose() else {
+            return;
+        };
         let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
         while let Some(host) = next() {
             let result = self.resolve_on_thread(host.clone()).await;
             if !result.as_ref().is_ok_and(|addresses| !addresses.is_empty()) {
                 let why = result.as_ref().err().map_or("it has no address", String::as_str);
-                tracing::warn!(%host, why, "cannot resolve a member's host: check its name and /etc/resolv.conf");
+                tracing::warn!(
+                    %host,
+                    why,
+                    "cannot resolve a member's host: check its name and /etc/resolv.conf"
+                );
             }
 
             let mut hosts = self.hosts();
@@ -103,7 +119,9 @@ impl HostCache {
         let (sender, result) = oneshot::channel();
         let domain = self.domain.clone();
         // The runtime would wait for a thread of its own pool before the agent could exit.
-        thread::Builder::new().spawn(move || sender.send(resolve(&host, &domain))).map_err(|why| why.to_string())?;
+        thread::Builder::new()
+            .spawn(move || sender.send(resolve(&host, &domain)))
+            .map_err(|why| why.to_string())?;
         result.await.map_err(|why| why.to_string())?
     }
 }
@@ -145,14 +163,17 @@ impl HostReader<'_> {
             return None;
         }
         let mut hosts = self.cache.hosts();
-        if hosts.len() + self.due.iter().filter(|host| !hosts.contains_key(*host)).count() > HOSTS_MAX {
+        if hosts.len() + self.due.iter().filter(|host| !hosts.contains_key(*host)).count()
+            > HOSTS_MAX
+        {
             hosts.retain(|_, cached| cached.pending.is_some() || !cached.is_older_than(STALE_AGE));
         }
 
         let (running, finished) = watch::channel(());
         let lookups = PendingLookups { began: Instant::now(), finished };
         self.due.retain(|host| {
-            let can_start = hosts.get(host).map_or(hosts.len() < HOSTS_MAX, |cached| cached.pending.is_none());
+            let can_start =
+                hosts.get(host).map_or(hosts.len() < HOSTS_MAX, |cached| cached.pending.is_none());
             if can_start {
                 hosts.entry(host.clone()).or_default().pending = Some(lookups.clone());
             }
@@ -165,10 +186,15 @@ impl HostReader<'_> {
         }
 
         if self.reads > HOSTS_PER_QUERY_MAX || hosts.len() >= HOSTS_MAX {
-            tracing::warn!("too many members have host names, so DNS may omit some: use IP addresses instead");
+            tracing::warn!(
+                "too many members have host names, so DNS may omit some: use IP addresses instead"
+            );
         }
         // A lookup that has finished since `get` counts too, because the query has missed it.
         let awaited = self.awaited.iter().filter_map(|host| hosts.get(host));
-        awaited.map(|cached| cached.pending.as_ref().unwrap_or(&lookups)).max_by_key(|it| it.began).cloned()
+        awaited
+            .map(|cached| cached.pending.as_ref().unwrap_or(&lookups))
+            .max_by_key(|it| it.began)
+            .cloned()
     }
 }

@@ -37,7 +37,10 @@ impl Question {
         let local = strip_qualifiers(name, datacenter);
         let (subject, kind) = last_label(local);
         match (subject, kind) {
-            ("", "" | "service" | "node" | "name" | "addr" | "dc" | "ap" | "ns" | "_tcp" | "_udp")
+            (
+                "",
+                "" | "service" | "node" | "name" | "addr" | "dc" | "ap" | "ns" | "_tcp" | "_udp",
+            )
             | ("_tcp" | "_udp", "service") => Self::Parent,
             (_, "service") => Self::service(subject),
             (_, "node") => Self::Node(subject.to_owned()),
@@ -52,17 +55,22 @@ impl Question {
     fn service(subject: &str) -> Self {
         let (first, last) = last_label(subject);
         // RFC 2782.
-        let (service, tag) = match subject.strip_prefix('_').and_then(|rest| rest.split_once("._")) {
+        let (service, tag) = match subject.strip_prefix('_').and_then(|rest| rest.split_once("._"))
+        {
             Some((service, "tcp" | "udp")) => (service, ""),
             Some((service, tag)) => (service, tag),
             None => (last, first),
         };
-        Self::Service { service: service.to_owned(), tag: (!tag.is_empty()).then(|| tag.to_owned()) }
+        Self::Service {
+            service: service.to_owned(),
+            tag: (!tag.is_empty()).then(|| tag.to_owned()),
+        }
     }
 }
 
 /// The labels that say what is asked for: ours, and then those that only Consul has.
-const KINDS: [&str; 8] = ["service", "name", "addr", "node", "query", "connect", "virtual", "ingress"];
+const KINDS: [&str; 8] =
+    ["service", "name", "addr", "node", "query", "connect", "virtual", "ingress"];
 
 /// Returns what precedes these last labels of a name, or nothing if the name ends otherwise.
 pub(super) fn strip_labels<'a>(name: &'a str, labels: &str) -> Option<&'a str> {
@@ -74,14 +82,18 @@ pub(super) fn strip_labels<'a>(name: &'a str, labels: &str) -> Option<&'a str> {
 fn strip_qualifiers<'a>(name: &'a str, datacenter: &str) -> &'a str {
     let strip = |name| {
         let qualifiers = [(datacenter, "dc"), ("default", "ap"), ("default", "ns")];
-        qualifiers.into_iter().find_map(|(value, key)| strip_labels(strip_labels(name, key)?, value))
+        qualifiers
+            .into_iter()
+            .find_map(|(value, key)| strip_labels(strip_labels(name, key)?, value))
     };
     if let Some(local) = std::iter::successors(strip(name), |rest| strip(rest)).last() {
         return local;
     }
     // A datacenter may itself be called `service`, for example.
     let has_kind = |name: &str| KINDS.contains(&last_label(name).1);
-    strip_labels(name, datacenter).filter(|local| has_kind(local) || !has_kind(name)).unwrap_or(name)
+    strip_labels(name, datacenter)
+        .filter(|local| has_kind(local) || !has_kind(name))
+        .unwrap_or(name)
 }
 
 /// Splits a name before its last label.
@@ -109,7 +121,10 @@ mod tests {
 
     #[test]
     fn names_mean_what_they_mean_in_consul() {
-        let web = |tag: Option<&str>| Question::Service { service: "web".into(), tag: tag.map(str::to_owned) };
+        let web = |tag: Option<&str>| Question::Service {
+            service: "web".into(),
+            tag: tag.map(str::to_owned),
+        };
         let cases = [
             ("", Question::Apex),
             ("web.service", web(None)),

@@ -14,7 +14,11 @@ pub(crate) struct DnsRuntime(Option<Runtime>);
 
 impl DnsRuntime {
     pub fn start() -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("dns").enable_all().build()?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(THREADS)
+            .thread_name("dns")
+            .enable_all()
+            .build()?;
         Ok(Self(Some(runtime)))
     }
 

@@ -54,8 +54,9 @@ impl DnsSockets {
 
     /// Responds to queries forever.
     pub async fn serve(self, zone: Arc<Zone>, connections_max: usize) {
-        let connections =
-            accept(self.tcp, connections_max, |stream, admission| serve_connection(stream, admission, zone.clone()));
+        let connections = accept(self.tcp, connections_max, |stream, admission| {
+            serve_connection(stream, admission, zone.clone())
+        });
         tokio::join!(serve_datagrams(Arc::new(self.udp), &zone), connections);
     }
 }

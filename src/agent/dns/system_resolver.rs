@@ -42,9 +42,15 @@ fn apply_search_list(host: &str, resolv_conf: &str) -> Vec<String> {
     if host.ends_with('.') {
         return vec![host.to_owned()];
     }
-    let list = resolv_conf.lines().rev().find_map(|line| line.strip_prefix("search").or(line.strip_prefix("domain")));
+    let list = resolv_conf
+        .lines()
+        .rev()
+        .find_map(|line| line.strip_prefix("search").or(line.strip_prefix("domain")));
     let list = list.unwrap_or_default().to_ascii_lowercase();
-    let suffixes = list.split_whitespace().map(|suffix| suffix.trim_matches('.')).filter(|suffix| !suffix.is_empty());
+    let suffixes = list
+        .split_whitespace()
+        .map(|suffix| suffix.trim_matches('.'))
+        .filter(|suffix| !suffix.is_empty());
     let mut names = suffixes.map(|suffix| format!("{host}.{suffix}.")).collect::<Vec<_>>();
     names.insert(if host.contains('.') { 0 } else { names.len() }, format!("{host}."));
     names
@@ -69,11 +75,16 @@ fn get_addresses(host: &str, domain: &str) -> Result<Vec<Host>, String> {
 
     let mut list = ptr::null_mut();
     // SAFETY: all pointers are valid during the call.
-    match unsafe { libc::getaddrinfo(host.as_ptr(), ptr::null(), &raw const hints, &raw mut list) } {
+    match unsafe { libc::getaddrinfo(host.as_ptr(), ptr::null(), &raw const hints, &raw mut list) }
+    {
         0 => {}
         libc::EAI_NONAME | libc::EAI_NODATA => return Ok(Vec::new()),
         // SAFETY: the text of an error is static, and ends with a zero.
-        code => return Err(unsafe { CStr::from_ptr(libc::gai_strerror(code)) }.to_string_lossy().into_owned()),
+        code => {
+            return Err(unsafe { CStr::from_ptr(libc::gai_strerror(code)) }
+                .to_string_lossy()
+                .into_owned());
+        }
     }
 
     let mut ips = Vec::<IpAddr>::new();
@@ -82,11 +93,14 @@ fn get_addresses(host: &str, domain: &str) -> Result<Vec<Host>, String> {
     unsafe {
         for entry in std::iter::successors(list.as_ref(), |entry| entry.ai_next.as_ref()) {
             if !entry.ai_canonname.is_null() {
-                canonical = CStr::from_ptr(entry.ai_canonname).to_string_lossy().to_ascii_lowercase();
+                canonical =
+                    CStr::from_ptr(entry.ai_canonname).to_string_lossy().to_ascii_lowercase();
             }
             let address = entry.ai_addr;
             ips.push(match entry.ai_family {
-                libc::AF_INET => (*address.cast::<libc::sockaddr_in>()).sin_addr.s_addr.to_ne_bytes().into(),
+                libc::AF_INET => {
+                    (*address.cast::<libc::sockaddr_in>()).sin_addr.s_addr.to_ne_bytes().into()
+                }
                 libc::AF_INET6 => (*address.cast::<libc::sockaddr_in6>()).sin6_addr.s6_addr.into(),
                 _ => continue,
             });

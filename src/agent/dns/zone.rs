@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::op::{
+    Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
+};
 use hickory_proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
@@ -85,7 +87,8 @@ pub(crate) struct Zone {
 
 impl Zone {
     pub fn new(config: &Config, catalogs: Catalogs, metrics: Arc<Metrics>) -> Self {
-        let name = |text: String| host_name(&text).expect("the labels and lengths of a DnsName are valid");
+        let name =
+            |text: String| host_name(&text).expect("the labels and lengths of a DnsName are valid");
         Self {
             domain: name(config.domain.to_string()),
             config: config.clone(),
@@ -125,7 +128,8 @@ impl Zone {
         };
 
         if let Some(lookups) = expansion.hosts.finish() {
-            let has_no_address = response.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
+            let has_no_address =
+                response.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
             let wait = if has_no_address { EMPTY_WAIT } else { PARTIAL_WAIT };
             if may_defer && lookups.began.elapsed() < wait {
                 return Attempt::Deferred(lookups);
@@ -147,13 +151,20 @@ impl Zone {
         response.metadata.response_code = code;
         self.metrics.dns_answers.get_or_create(&[("code", code_name(code))]).inc();
         let limit = match protocol {
-            Protocol::Udp => request.as_ref().map_or(PLAIN_LEN_MAX, Message::max_payload).min(DATAGRAM_LEN_MAX),
+            Protocol::Udp => {
+                request.as_ref().map_or(PLAIN_LEN_MAX, Message::max_payload).min(DATAGRAM_LEN_MAX)
+            }
             Protocol::Tcp => u16::MAX,
         };
         fit(response, limit).map_or(Attempt::Ignored, Attempt::Response)
     }
 
-    fn fill(&self, request: &Message, response: &mut Message, expansion: &mut Expansion) -> ResponseCode {
+    fn fill(
+        &self,
+        request: &Message,
+        response: &mut Message,
+        expansion: &mut Expansion,
+    ) -> ResponseCode {
         if request.edns.is_some() {
             response.edns.insert(Edns::new()).set_max_payload(DATAGRAM_LEN_MAX);
         }
@@ -172,11 +183,20 @@ impl Zone {
         if !self.domain.zone_of(&query.name) {
             response.answers.extend(self.reverse_record(query));
             // NXDOMAIN would keep the caller from asking a server that knows the name.
-            return if response.answers.is_empty() { ResponseCode::Refused } else { ResponseCode::NoError };
+            return if response.answers.is_empty() {
+                ResponseCode::Refused
+            } else {
+                ResponseCode::NoError
+            };
         }
         self.look_up(query, response, expansion).unwrap_or_else(|why| {
             let code = code_when_uncertain(&why, query.query_type);
-            tracing::warn!(name = %query.name, %why, "a DNS query was answered with {}", code_name(code));
+            tracing::warn!(
+                name = %query.name,
+                %why,
+                "a DNS query was answered with {}",
+                code_name(code)
+            );
             code
         })
     }
@@ -189,7 +209,8 @@ impl Zone {
     ) -> Result<ResponseCode, Uncertain> {
         let labels = query.name.iter().take(query.name.iter().len() - self.domain.iter().len());
         // Resolvers randomise case and caches ignore it, so it must not affect the response.
-        let name = labels.map(String::from_utf8_lossy).collect::<Vec<_>>().join(".").to_ascii_lowercase();
+        let name =
+            labels.map(String::from_utf8_lossy).collect::<Vec<_>>().join(".").to_ascii_lowercase();
         let destinations = match Question::parse(&name, self.config.datacenter.as_str()) {
             Question::Apex => {
                 response.answers.extend(self.apex(query.query_type));
@@ -197,7 +218,11 @@ impl Zone {
             }
             Question::Parent => return Ok(ResponseCode::NoError),
             Question::Unsupported => {
-                tracing::warn!(name = %query.name, "a DNS query got NXDOMAIN: there are only services, nodes and names, in one --datacenter");
+                tracing::warn!(
+                    name = %query.name,
+                    "a DNS query got NXDOMAIN: there are only services, nodes and names, in one \
+                     --datacenter"
+                );
                 Vec::new()
             }
             question => self.destinations(question)?,
@@ -233,13 +258,18 @@ impl Zone {
             Question::Owner(name) => {
                 let state = self.catalogs.names.read();
                 let owner = state.owner(&name)?;
-                Vec::from_iter(
-                    owner.map(|(host, port)| Destination { port, ..Destination::without_port(host.clone()) }),
-                )
+                Vec::from_iter(owner.map(|(host, port)| Destination {
+                    port,
+                    ..Destination::without_port(host.clone())
+                }))
             }
-            Question::Node(node) => self.node_addresses(&node)?.into_iter().map(Destination::without_port).collect(),
+            Question::Node(node) => {
+                self.node_addresses(&node)?.into_iter().map(Destination::without_port).collect()
+            }
             Question::Address(ip) => vec![Destination::without_port(Host::Ip(ip))],
-            Question::Apex | Question::Parent | Question::Unsupported | Question::Nothing => Vec::new(),
+            Question::Apex | Question::Parent | Question::Unsupported | Question::Nothing => {
+                Vec::new()
+            }
         })
     }
 
@@ -251,7 +281,8 @@ impl Zone {
         }
         let state = self.catalogs.services.read();
         state.check_complete()?;
-        let instances = state.instances_at(node).filter(|it| it.node_name().eq_ignore_ascii_case(node));
+        let instances =
+            state.instances_at(node).filter(|it| it.node_name().eq_ignore_ascii_case(node));
         Ok(instances.map(|it| it.node_address().clone()).collect())
     }
 
@@ -265,10 +296,14 @@ impl Zone {
         let state = self.catalogs.services.read();
         let instances = || state.instances_at(&host.to_string());
         // The node of a member that no agent has registered is named only after its address.
-        let on_node = instances().filter(|it| *it.node_address() == host).min_by_key(|it| it.details.is_none());
+        let on_node = instances()
+            .filter(|it| *it.node_address() == host)
+            .min_by_key(|it| it.details.is_none());
         let name = if self.config.advertise.as_ref() == Some(&host) {
             format!("{}.node", self.config.node_name)
-        } else if let Some(node) = on_node.map(|it| it.node_name()).filter(|node| !node.contains(':')) {
+        } else if let Some(node) =
+            on_node.map(|it| it.node_name()).filter(|node| !node.contains(':'))
+        {
             format!("{node}.node")
         } else {
             format!("{}.service", instances().find(|it| it.host == host)?.service)
@@ -279,13 +314,21 @@ impl Zone {
 
     /// Adds the known addresses of a host to `ips`. A name in the agent's domain is looked up in
     /// the copy, because the machine's resolver would only send it back here.
-    fn expand(&self, host: &Host, depth: usize, expansion: &mut Expansion, ips: &mut BTreeSet<IpAddr>) {
+    fn expand(
+        &self,
+        host: &Host,
+        depth: usize,
+        expansion: &mut Expansion,
+        ips: &mut BTreeSet<IpAddr>,
+    ) {
         let name = match host {
             Host::Ip(ip) => {
                 ips.insert(*ip);
                 return;
             }
-            Host::Name(name) if depth < ALIAS_DEPTH_MAX && host_name(name).is_some() => name.to_ascii_lowercase(),
+            Host::Name(name) if depth < ALIAS_DEPTH_MAX && host_name(name).is_some() => {
+                name.to_ascii_lowercase()
+            }
             Host::Name(_) => return,
         };
         let hosts = match strip_labels(&name, self.config.domain.as_str()) {
@@ -295,8 +338,12 @@ impl Zone {
                 let question = Question::parse(local, self.config.datacenter.as_str());
                 // A tag that matches nothing still costs a pass over its service.
                 if let Question::Service { service, tag: Some(_) } = &question {
-                    expansion.followed +=
-                        self.catalogs.services.read().instances(service, &[]).map_or(0, |all| all.len());
+                    expansion.followed += self
+                        .catalogs
+                        .services
+                        .read()
+                        .instances(service, &[])
+                        .map_or(0, |all| all.len());
                 }
                 let destinations = self.destinations(question).unwrap_or_default();
                 expansion.followed += destinations.len();
@@ -315,7 +362,10 @@ impl Zone {
         expansion: &mut Expansion,
     ) {
         let record = |data| Record::from_rdata(query.name.clone(), TTL, data);
-        let hosts = destinations.iter().flat_map(|it| it.second_host.iter().chain([&it.host])).collect::<BTreeSet<_>>();
+        let hosts = destinations
+            .iter()
+            .flat_map(|it| it.second_host.iter().chain([&it.host]))
+            .collect::<BTreeSet<_>>();
         let mut ips = BTreeSet::new();
         hosts.iter().for_each(|host| self.expand(host, 0, expansion, &mut ips));
 
@@ -326,8 +376,12 @@ impl Zone {
             let alias = aliases.filter(|alias| *alias != query.name).choose(&mut rand::rng());
             response.answers.extend(alias.map(|alias| record(RData::CNAME(CNAME(alias)))));
         }
-        let is_wanted = |data: &RData| query.query_type == RecordType::ANY || data.record_type() == query.query_type;
-        response.answers.extend(ips.into_iter().map(RData::from).filter(is_wanted).take(RECORDS_MAX).map(record));
+        let is_wanted = |data: &RData| {
+            query.query_type == RecordType::ANY || data.record_type() == query.query_type
+        };
+        response.answers.extend(
+            ips.into_iter().map(RData::from).filter(is_wanted).take(RECORDS_MAX).map(record),
+        );
     }
 
     /// Adds an SRV record for each destination with a port, and the addresses of their targets.
@@ -348,7 +402,9 @@ impl Zone {
             if added.insert(host) && response.additionals.len() < RECORDS_MAX {
                 let mut ips = BTreeSet::new();
                 self.expand(host, 0, expansion, &mut ips);
-                let records = ips.into_iter().map(|ip| Record::from_rdata(target.clone(), TTL, RData::from(ip)));
+                let records = ips
+                    .into_iter()
+                    .map(|ip| Record::from_rdata(target.clone(), TTL, RData::from(ip)));
                 response.additionals.extend(records);
             }
             let data = RData::SRV(SRV::new(1, *weight, *port, target));
@@ -363,7 +419,11 @@ impl Zone {
     fn apex(&self, kind: RecordType) -> Option<Record> {
         match kind {
             RecordType::SOA | RecordType::ANY => Some(self.soa()),
-            RecordType::NS => Some(Record::from_rdata(self.domain.clone(), TTL, RData::NS(NS(self.server_name())))),
+            RecordType::NS => Some(Record::from_rdata(
+                self.domain.clone(),
+                TTL,
+                RData::NS(NS(self.server_name())),
+            )),
             _ => None,
         }
     }

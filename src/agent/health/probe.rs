@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::BASE64;
 use http_body_util::Full;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderValue, LOCATION, USER_AGENT};
+use hyper::header::{
+    ACCEPT, AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderValue, LOCATION, USER_AGENT,
+};
 use hyper::{Request, StatusCode};
 use quorate_api::host::split_address;
 use quorate_api::path::unquote;
@@ -23,9 +25,14 @@ const REDIRECTS_MAX: usize = 10;
 /// The CA certificates of this machine. `SSL_CERT_FILE` chooses another file.
 static SYSTEM_ROOTS: LazyLock<Result<Access, String>> = LazyLock::new(|| {
     let advice = "start the agent with SSL_CERT_FILE, or set TLSSkipVerify";
-    let file = openssl_probe::probe().cert_file.ok_or(format!("this machine has no CA certificates: {advice}"))?;
-    let roots = std::fs::read(&file).map_err(|why| format!("cannot read {}: {why}; {advice}", file.display()))?;
-    Access::default().tls(&roots, None).map_err(|why| format!("{}: {why}; {advice}", file.display()))
+    let file = openssl_probe::probe()
+        .cert_file
+        .ok_or(format!("this machine has no CA certificates: {advice}"))?;
+    let roots = std::fs::read(&file)
+        .map_err(|why| format!("cannot read {}: {why}; {advice}", file.display()))?;
+    Access::default()
+        .tls(&roots, None)
+        .map_err(|why| format!("{}: {why}; {advice}", file.display()))
 });
 
 /// A way to ask a server whether it is healthy.
@@ -92,9 +99,9 @@ impl HealthProbe {
     pub fn validate(&self) -> Result<(), InvalidProbe> {
         match self {
             Self::Http(probe) => probe.prepare(&probe.parse_url()?).map(drop),
-            Self::Tcp(address) => {
-                split_address(address).map(drop).ok_or_else(|| InvalidProbe::Address(address.clone()))
-            }
+            Self::Tcp(address) => split_address(address)
+                .map(drop)
+                .ok_or_else(|| InvalidProbe::Address(address.clone())),
         }
     }
 
@@ -112,8 +119,10 @@ impl HealthProbe {
                 }
             }
         };
-        let result = tokio::time::timeout(timeout, attempt).await.unwrap_or(Err("timed out".to_owned()));
-        let (status, outcome) = result.unwrap_or_else(|why| (HealthStatus::Critical, format!("failed: {why}")));
+        let result =
+            tokio::time::timeout(timeout, attempt).await.unwrap_or(Err("timed out".to_owned()));
+        let (status, outcome) =
+            result.unwrap_or_else(|why| (HealthStatus::Critical, format!("failed: {why}")));
         ProbeResult { status, output: format!("{} {outcome}", self.target()) }
     }
 
@@ -121,7 +130,8 @@ impl HealthProbe {
     fn target(&self) -> String {
         match self {
             Self::Http(probe) => {
-                let shown = |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..]);
+                let shown =
+                    |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..]);
                 probe.parse_url().map(shown).unwrap_or_default()
             }
             Self::Tcp(address) => format!("tcp://{address}"),
@@ -131,7 +141,8 @@ impl HealthProbe {
 
 impl HttpProbe {
     fn parse_url(&self) -> Result<Url, InvalidProbe> {
-        let url = Url::parse(&self.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+        let url =
+            Url::parse(&self.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
         url.ok_or(InvalidProbe::NotHttp)
     }
 
@@ -152,14 +163,20 @@ impl HttpProbe {
             let (caller, request) = probe.prepare(&url).map_err(|why| why.to_string())?;
             let head = caller.head_of(request, timeout).await.map_err(|why| why.to_string())?;
             let follows = head.status.is_redirection() && self.redirects == Redirects::Follow;
-            let location = head.headers.get(LOCATION).and_then(|location| url.join(location.to_str().ok()?).ok());
+            let location = head
+                .headers
+                .get(LOCATION)
+                .and_then(|location| url.join(location.to_str().ok()?).ok());
             let Some(next) = location.filter(|_| follows) else { return Ok(head.status) };
 
             if next.host() != url.host() {
-                let is_for_first_host = |name: &str| [AUTHORIZATION, COOKIE, HOST].iter().any(|it| it == name);
+                let is_for_first_host =
+                    |name: &str| [AUTHORIZATION, COOKIE, HOST].iter().any(|it| it == name);
                 probe.headers.retain(|(name, _)| !is_for_first_host(name));
             }
-            if ![StatusCode::TEMPORARY_REDIRECT, StatusCode::PERMANENT_REDIRECT].contains(&head.status) {
+            if ![StatusCode::TEMPORARY_REDIRECT, StatusCode::PERMANENT_REDIRECT]
+                .contains(&head.status)
+            {
                 probe.method = "GET".to_owned();
                 probe.body.clear();
             }
@@ -170,8 +187,12 @@ impl HttpProbe {
 
     fn prepare(&self, url: &Url) -> Result<(Caller, Request<Full<Bytes>>), InvalidProbe> {
         let access = match url.scheme() {
-            "https" if self.verifies_certificate => SYSTEM_ROOTS.clone().map_err(InvalidProbe::Tls)?,
-            "https" => Access::default().any_server(None).map_err(|why| InvalidProbe::Tls(why.to_string()))?,
+            "https" if self.verifies_certificate => {
+                SYSTEM_ROOTS.clone().map_err(InvalidProbe::Tls)?
+            }
+            "https" => Access::default()
+                .any_server(None)
+                .map_err(|why| InvalidProbe::Tls(why.to_string()))?,
             _ => Access::default(),
         };
         let caller = Caller::with_access(&url.origin().ascii_serialization(), &access)
@@ -182,18 +203,23 @@ impl HttpProbe {
         for (name, value) in &self.headers {
             builder = builder.header(name, value);
         }
-        let mut request =
-            builder.body(Full::from(self.body.clone())).map_err(|why| InvalidProbe::Request(why.to_string()))?;
+        let mut request = builder
+            .body(Full::from(self.body.clone()))
+            .map_err(|why| InvalidProbe::Request(why.to_string()))?;
 
         let headers = request.headers_mut();
-        for (name, value) in [(USER_AGENT, "Quorate Health Check"), (ACCEPT, "*/*"), (CONNECTION, "close")] {
+        for (name, value) in
+            [(USER_AGENT, "Quorate Health Check"), (ACCEPT, "*/*"), (CONNECTION, "close")]
+        {
             headers.entry(name).or_insert(HeaderValue::from_static(value));
         }
         if !url.username().is_empty() || url.password().is_some() {
             let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
             let login = unquote(&login).map_err(|why| InvalidProbe::Url(why.to_string()))?;
             let value = HeaderValue::try_from(format!("Basic {}", BASE64.encode(login.as_bytes())));
-            headers.entry(AUTHORIZATION).or_insert(value.map_err(|why| InvalidProbe::Url(why.to_string()))?);
+            headers
+                .entry(AUTHORIZATION)
+                .or_insert(value.map_err(|why| InvalidProbe::Url(why.to_string()))?);
         }
         Ok((caller, request))
     }

@@ -22,7 +22,9 @@ impl HealthStatus {
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        [Self::Passing, Self::Warning, Self::Critical].into_iter().find(|status| status.as_str() == text)
+        [Self::Passing, Self::Warning, Self::Critical]
+            .into_iter()
+            .find(|status| status.as_str() == text)
     }
 }
 
@@ -77,7 +79,8 @@ mod tests {
     /// Returns the initial of the status after each success (`+`) or failure (`-`).
     fn statuses(thresholds: Thresholds, results: &str) -> String {
         let mut tracker = HealthTracker::new(thresholds, HealthStatus::Passing);
-        let parse = |result| if result == '+' { HealthStatus::Passing } else { HealthStatus::Critical };
+        let parse =
+            |result| if result == '+' { HealthStatus::Passing } else { HealthStatus::Critical };
         results.chars().map(|result| &tracker.record(parse(result)).as_str()[..1]).collect()
     }
 

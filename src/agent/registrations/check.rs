@@ -132,7 +132,8 @@ impl LocalCheck {
     /// Returns whether the check has been critical for so long that its service is deregistered.
     pub(super) fn is_abandoned(&self, now: Instant) -> bool {
         let is_due = |after| now.duration_since(self.status_since) >= after;
-        self.status == HealthStatus::Critical && self.definition.deregister_after.is_some_and(is_due)
+        self.status == HealthStatus::Critical
+            && self.definition.deregister_after.is_some_and(is_due)
     }
 
     /// Starts the time until deregistration again, because the check could not run so far.
@@ -151,18 +152,29 @@ impl LocalCheck {
             CheckKind::Maintenance => return,
         };
         match (validity.saturating_add(RESTART_GRACE).checked_sub(age), &self.definition.kind) {
-            (Some(left), CheckKind::Ttl(ttl)) => self.expires_at = Instant::now().checked_add(left.min(*ttl)),
+            (Some(left), CheckKind::Ttl(ttl)) => {
+                self.expires_at = Instant::now().checked_add(left.min(*ttl))
+            }
             (Some(_), _) => {}
-            (None, _) => _ = self.set(HealthStatus::Critical, "There has been no result since the agent started"),
+            (None, _) => {
+                _ = self
+                    .set(HealthStatus::Critical, "There has been no result since the agent started")
+            }
         }
     }
 
     fn set(&mut self, status: HealthStatus, output: &str) -> bool {
-        self.output = output[..output.floor_char_boundary(self.definition.output_len_max)].to_owned();
+        self.output =
+            output[..output.floor_char_boundary(self.definition.output_len_max)].to_owned();
         let has_changed = std::mem::replace(&mut self.status, status) != status;
         if has_changed {
             self.status_since = Instant::now();
-            tracing::info!(output = ?self.output, "the check {:?} is {}", self.id(), status.as_str());
+            tracing::info!(
+                output = ?self.output,
+                "the check {:?} is {}",
+                self.id(),
+                status.as_str()
+            );
         }
         has_changed
     }

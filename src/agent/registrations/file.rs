@@ -25,7 +25,11 @@ pub(crate) struct SavedRegistrations {
 /// The lease that has the members of an access token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedLease {
-    #[serde(rename = "access_token", serialize_with = "write_token", deserialize_with = "read_token")]
+    #[serde(
+        rename = "access_token",
+        serialize_with = "write_token",
+        deserialize_with = "read_token"
+    )]
     pub token: AccessToken,
     pub id: LeaseId,
 }
@@ -45,8 +49,12 @@ pub(crate) struct RegistrationFile {
 impl RegistrationFile {
     /// Opens the chosen file, or else the default file of the Consul port, and reads it. An agent
     /// that has neither needs no writable directory until something registers.
-    pub fn open(chosen: Option<&Path>, port: SocketAddr) -> Result<(Self, SavedRegistrations), String> {
-        let mut file = Self { path: chosen.map_or_else(|| default_path(port), Path::to_owned), lock: None };
+    pub fn open(
+        chosen: Option<&Path>,
+        port: SocketAddr,
+    ) -> Result<(Self, SavedRegistrations), String> {
+        let mut file =
+            Self { path: chosen.map_or_else(|| default_path(port), Path::to_owned), lock: None };
         if chosen.is_none() && !file.path.exists() {
             return Ok((file, SavedRegistrations::default()));
         }
@@ -57,9 +65,14 @@ impl RegistrationFile {
     }
 
     /// Replaces the content durably. Blocks the thread.
-    pub(super) fn save(&mut self, rows: Vec<LocalRegistration>, leases: Vec<SavedLease>) -> Result<(), String> {
-        self.write(rows, leases)
-            .map_err(|why| format!("cannot save the registrations in {}: {why}", self.path.display()))
+    pub(super) fn save(
+        &mut self,
+        rows: Vec<LocalRegistration>,
+        leases: Vec<SavedLease>,
+    ) -> Result<(), String> {
+        self.write(rows, leases).map_err(|why| {
+            format!("cannot save the registrations in {}: {why}", self.path.display())
+        })
     }
 
     fn read(&mut self) -> io::Result<SavedRegistrations> {
@@ -73,8 +86,8 @@ impl RegistrationFile {
         }
         let mut saved: SavedRegistrations = serde_json::from_slice(&bytes).map_err(|why| {
             io::Error::other(format!(
-                "it is damaged, or from a later release ({why}). Move it away and restart the services of this \
-                 machine, so that they register again"
+                "it is damaged, or from a later release ({why}). Move it away and restart the \
+                 services of this machine, so that they register again"
             ))
         })?;
         // The original of a copied file may still be in use. Two agents with the same lease would
@@ -98,7 +111,11 @@ impl RegistrationFile {
         // A file that is left over might have other permissions, or be somebody's symbolic link.
         let _ = fs::remove_file(&new);
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(&serde_json::to_vec(&SavedRegistrations { rows, leases, origin: self.origin()? })?)?;
+        file.write_all(&serde_json::to_vec(&SavedRegistrations {
+            rows,
+            leases,
+            origin: self.origin()?,
+        })?)?;
         file.sync_all()?;
         fs::rename(&new, &self.path)?;
         File::open(parent(&self.path))?.sync_all()
@@ -125,8 +142,10 @@ impl RegistrationFile {
 }
 
 fn default_path(port: SocketAddr) -> PathBuf {
-    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    let state = state.unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".local/state"));
+    let state =
+        std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let state =
+        state.unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".local/state"));
     state.join(format!("quorate/agent-{}-{}.json", port.ip(), port.port()))
 }
 

@@ -12,21 +12,32 @@ pub(crate) enum RegistrationError {
     #[error("{0}")]
     Forbidden(String),
     #[error(
-        "not applied: {0:?} is registered with another access token or name, and no server can confirm the right to \
-         change it. Try again when a server is reachable"
+        "not applied: {0:?} is registered with another access token or name, and no server can \
+         confirm the right to change it. Try again when a server is reachable"
     )]
     Unverified(String),
     #[error("unknown service ID {0:?}: register the service with this agent first")]
     UnknownService(String),
     #[error("unknown check ID {0:?}: register the check with this agent first")]
     UnknownCheck(String),
-    #[error("CheckID {0:?} does not have associated TTL: only the status of a TTL check can be set")]
+    #[error(
+        "CheckID {0:?} does not have associated TTL: only the status of a TTL check can be set"
+    )]
     NotTtl(String),
-    #[error("the service does not fit into a member of a group, because {0}. Shorten its tags, meta or checks")]
+    #[error(
+        "the service does not fit into a member of a group, because {0}. Shorten its tags, meta or \
+         checks"
+    )]
     TooLarge(#[from] IdentError),
-    #[error("not applied: this access token has no room for more registrations. Deregister some, or raise --memory")]
+    #[error(
+        "not applied: this access token has no room for more registrations. Deregister some, or \
+         raise --memory"
+    )]
     Full,
-    #[error("not applied: too many registrations are waiting for a server. Try again when one is reachable")]
+    #[error(
+        "not applied: too many registrations are waiting for a server. Try again when one is \
+         reachable"
+    )]
     TooManyProvisional,
     #[error("{0}; correct that, or start the agent with another file in --registrations")]
     Unsaved(String),
@@ -46,13 +57,19 @@ impl Requester {
     }
 
     /// Asks the servers for the rights of an access token. Fails only if they reject it.
-    pub async fn verify(client: &Client, config: &Config, token: &AccessToken) -> Result<Self, RegistrationError> {
+    pub async fn verify(
+        client: &Client,
+        config: &Config,
+        token: &AccessToken,
+    ) -> Result<Self, RegistrationError> {
         match client.without_retries().call(Call::credential().with_access_token(token)).await {
-            Ok(rights) if rights.name.is_none() && config.has_certificate => Err(RegistrationError::Forbidden(
-                "the servers ask for no access token, so every caller would write under the agent's certificate. \
-                 Start the servers with --credentials"
-                    .to_owned(),
-            )),
+            Ok(rights) if rights.name.is_none() && config.has_certificate => {
+                Err(RegistrationError::Forbidden(
+                    "the servers ask for no access token, so every caller would write under the \
+                     agent's certificate. Start the servers with --credentials"
+                        .to_owned(),
+                ))
+            }
             Ok(rights) => Ok(Self { token: token.clone(), rights: Some(rights) }),
             Err(error) => match error.cause() {
                 Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
@@ -73,25 +90,35 @@ impl Requester {
     }
 
     pub(super) fn may_read(&self, registration: &LocalRegistration) -> bool {
-        let is_covered = self.rights.as_ref().is_some_and(|rights| covers(&rights.read, registration));
+        let is_covered =
+            self.rights.as_ref().is_some_and(|rights| covers(&rights.read, registration));
         // A check of the machine is part of the health of everybody's services.
-        self.owns(registration) || (self.knows(registration) && (is_covered || registration.service.is_none()))
+        self.owns(registration)
+            || (self.knows(registration) && (is_covered || registration.service.is_none()))
     }
 
     /// Fails unless the caller owns the registration, or may write its scope.
-    pub(super) fn check_change(&self, registration: &LocalRegistration) -> Result<(), RegistrationError> {
+    pub(super) fn check_change(
+        &self,
+        registration: &LocalRegistration,
+    ) -> Result<(), RegistrationError> {
         match self.check_write(registration) {
             _ if self.owns(registration) => Ok(()),
             // The caller may not be allowed to know the name of that service.
             Err(RegistrationError::Forbidden(_)) => Err(RegistrationError::Forbidden(
-                "this service id or check id belongs to a registration that this credential may not write".to_owned(),
+                "this service id or check id belongs to a registration that this credential may \
+                 not write"
+                    .to_owned(),
             )),
             result => result,
         }
     }
 
     /// Fails unless a server has confirmed that the caller may write the registration's scope.
-    pub(super) fn check_write(&self, registration: &LocalRegistration) -> Result<(), RegistrationError> {
+    pub(super) fn check_write(
+        &self,
+        registration: &LocalRegistration,
+    ) -> Result<(), RegistrationError> {
         let Some(rights) = &self.rights else {
             return Err(RegistrationError::Unverified(registration.label().to_owned()));
         };
@@ -99,7 +126,8 @@ impl Requester {
             return Ok(());
         }
         Err(RegistrationError::Forbidden(match registration.scope() {
-            "" => "a check of the whole machine needs a credential that may write everything".to_owned(),
+            "" => "a check of the whole machine needs a credential that may write everything"
+                .to_owned(),
             group => format!("this credential may not write {group:?}"),
         }))
     }

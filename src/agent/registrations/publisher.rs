@@ -46,7 +46,8 @@ pub(super) async fn publish(
     leases: watch::Sender<Vec<SavedLease>>,
 ) {
     let client = client.with_access_token(&token);
-    let saved_id = || leases.borrow().iter().find(|saved| saved.token == token).map(|saved| saved.id.clone());
+    let saved_id =
+        || leases.borrow().iter().find(|saved| saved.token == token).map(|saved| saved.id.clone());
     let save_id = |id: Option<LeaseId>| {
         if saved_id() != id {
             leases.send_modify(|leases| {
@@ -64,7 +65,13 @@ pub(super) async fn publish(
             }
         };
         tokio::select! {
-            () = MemberPublisher { client, token: token.clone(), lease, wanted, joined: BTreeMap::new() }.run() => {}
+            () = MemberPublisher {
+                client,
+                token: token.clone(),
+                lease,
+                wanted,
+                joined: BTreeMap::new(),
+            }.run() => {}
             () = follow_replacements => {}
         }
     }
@@ -105,7 +112,10 @@ impl MemberPublisher<'_> {
             let mut has_succeeded = self.leave(&wanted).await;
 
             if example.is_none() || Instant::now() >= next_comparison {
-                let result = self.compare(&wanted).await.inspect_err(|error| report(example.as_ref(), error));
+                let result = self
+                    .compare(&wanted)
+                    .await
+                    .inspect_err(|error| report(example.as_ref(), error));
                 if example.is_none() && result.as_ref().err().is_none_or(is_final) {
                     return;
                 }
@@ -124,7 +134,8 @@ impl MemberPublisher<'_> {
 
     /// Gives up the members that this access token no longer has. Returns whether that succeeded.
     async fn leave(&mut self, wanted: &WantedMembers) -> bool {
-        let is_own = |key: &InstanceKey| wanted.get(key).is_some_and(|(token, _)| *token == self.token);
+        let is_own =
+            |key: &InstanceKey| wanted.get(key).is_some_and(|(token, _)| *token == self.token);
         let unwanted = self.joined.extract_if(.., |key, _| !is_own(key)).collect::<Vec<_>>();
         let lease = self.lease;
         let mut has_succeeded = true;
@@ -143,8 +154,11 @@ impl MemberPublisher<'_> {
 
     /// Joins the members that are new or have changed. Returns whether all have joined.
     async fn join(&mut self, wanted: &WantedMembers) -> bool {
-        let is_published = |key, meta| self.joined.get(key).is_some_and(|(_, known)| known.as_ref() == Some(meta));
-        let pending = wanted.iter().filter(|(key, (token, meta))| *token == self.token && !is_published(*key, meta));
+        let is_published =
+            |key, meta| self.joined.get(key).is_some_and(|(_, known)| known.as_ref() == Some(meta));
+        let pending = wanted
+            .iter()
+            .filter(|(key, (token, meta))| *token == self.token && !is_published(*key, meta));
         let pending = pending.map(|(key, (_, meta))| (key, meta)).collect::<Vec<_>>();
 
         let mut has_succeeded = true;
@@ -152,7 +166,9 @@ impl MemberPublisher<'_> {
             let joins = batch.iter().map(|(key, meta)| self.lease.join(&key.0, &key.1, *meta));
             for (&(key, meta), result) in batch.iter().zip(join_all(joins).await) {
                 match result {
-                    Ok(granted) => _ = self.joined.insert(key.clone(), (granted, Some(meta.clone()))),
+                    Ok(granted) => {
+                        _ = self.joined.insert(key.clone(), (granted, Some(meta.clone())))
+                    }
                     Err(error) => {
                         report(Some(key), &error);
                         has_succeeded = false;
@@ -187,7 +203,10 @@ impl MemberPublisher<'_> {
     }
 }
 
-fn any_member(wanted: &watch::Receiver<Arc<WantedMembers>>, token: &AccessToken) -> Option<InstanceKey> {
+fn any_member(
+    wanted: &watch::Receiver<Arc<WantedMembers>>,
+    token: &AccessToken,
+) -> Option<InstanceKey> {
     wanted.borrow().iter().find(|(_, (owner, _))| owner == token).map(|(key, _)| key.clone())
 }
 
@@ -203,5 +222,10 @@ fn is_final(error: &Error) -> bool {
 
 fn report(key: Option<&InstanceKey>, error: &Error) {
     let (group, member) = key.map(|(group, member)| (group.as_str(), member.as_str())).unzip();
-    tracing::warn!(group, member, %error, "cannot update a service in the registry, and will keep trying");
+    tracing::warn!(
+        group,
+        member,
+        %error,
+        "cannot update a service in the registry, and will keep trying"
+    );
 }

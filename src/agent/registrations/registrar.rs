@@ -51,7 +51,12 @@ pub(crate) struct Registrar {
 
 /// The interface for requests.
 impl Registrar {
-    pub fn new(client: Client, config: Config, catalog: Arc<Catalog>, saved: SavedRegistrations) -> Self {
+    pub fn new(
+        client: Client,
+        config: Config,
+        catalog: Arc<Catalog>,
+        saved: SavedRegistrations,
+    ) -> Self {
         Self {
             client,
             table: Mutex::new(RegistrationTable::new(config.clone(), saved.rows)),
@@ -90,13 +95,17 @@ impl Registrar {
         let mut saved = self.saved.subscribe();
         match timeout(SAVE_TIMEOUT, saved.wait_for(|(saved, _)| *saved >= version)).await {
             Ok(Ok(saved)) => saved.1.clone().map_err(RegistrationError::Unsaved),
-            _ => Err(RegistrationError::Unsaved("the disk has not saved the registrations within 5 s".to_owned())),
+            _ => Err(RegistrationError::Unsaved(
+                "the disk has not saved the registrations within 5 s".to_owned(),
+            )),
         }
     }
 
     pub fn set_gauges(&self, metrics: &Metrics) {
         let wanted = self.wanted.borrow().clone();
-        metrics.unlisted_instances.set(wanted.keys().filter(|key| self.differs(key, &wanted)).count() as i64);
+        metrics
+            .unlisted_instances
+            .set(wanted.keys().filter(|key| self.differs(key, &wanted)).count() as i64);
         metrics.registrations.set(self.lock().authorised().count() as i64);
         metrics.provisional_registrations.set(self.lock().provisional().count() as i64);
     }
@@ -120,7 +129,10 @@ impl Registrar {
     }
 
     /// Calls a function that may change the table, and wakes the tasks if it has.
-    fn update<T>(&self, change: impl FnOnce(&mut RegistrationTable) -> T) -> (T, Option<BTreeSet<InstanceKey>>) {
+    fn update<T>(
+        &self,
+        change: impl FnOnce(&mut RegistrationTable) -> T,
+    ) -> (T, Option<BTreeSet<InstanceKey>>) {
         let mut table = self.lock();
         let result = change(&mut table);
         let touched = table.take_touched();
@@ -138,7 +150,13 @@ impl Registrar {
 /// The tasks. None of them returns.
 impl Registrar {
     pub async fn run(self: Arc<Self>, file: RegistrationFile) {
-        tokio::join!(self.save(file), self.run_timers(), self.authorise(), self.run_probes(), self.run_publishers());
+        tokio::join!(
+            self.save(file),
+            self.run_timers(),
+            self.authorise(),
+            self.run_probes(),
+            self.run_publishers()
+        );
     }
 
     async fn save(&self, mut file: RegistrationFile) {
@@ -146,7 +164,9 @@ impl Registrar {
         let mut lease_changes = self.leases.subscribe();
         let mut saved_leases = lease_changes.borrow().clone();
         loop {
-            let is_refreshed = |row: &LocalRegistration| row.checks.iter().any(|it| it.status < HealthStatus::Critical);
+            let is_refreshed = |row: &LocalRegistration| {
+                row.checks.iter().any(|it| it.status < HealthStatus::Critical)
+            };
             let version = *changes.borrow_and_update();
             let leases = lease_changes.borrow_and_update().clone();
             let is_saved = *self.saved.borrow() == (version, Ok(())) && leases == saved_leases;
@@ -181,7 +201,8 @@ impl Registrar {
     async fn authorise(&self) {
         loop {
             self.wait_until(|table| table.provisional().next().is_some()).await;
-            let tokens = self.lock().provisional().map(|row| row.token.clone()).collect::<HashSet<_>>();
+            let tokens =
+                self.lock().provisional().map(|row| row.token.clone()).collect::<HashSet<_>>();
             for token in tokens {
                 let verdict = Requester::verify(&self.client, &self.config, &token).await;
                 self.update(|table| table.authorise(&token, &verdict));
@@ -199,7 +220,8 @@ impl Registrar {
             let mut outdated = std::mem::take(&mut running);
             for check in self.lock().authorised().flat_map(|row| &row.checks) {
                 let definition = &check.definition;
-                if outdated.get(check.id()).is_some_and(|(known, _)| Arc::ptr_eq(known, definition)) {
+                if outdated.get(check.id()).is_some_and(|(known, _)| Arc::ptr_eq(known, definition))
+                {
                     running.extend(outdated.remove_entry(check.id()));
                 } else if matches!(definition.kind, CheckKind::Probe { .. }) {
                     let task = tasks.spawn(self.clone().probe(definition.clone(), check.status));
@@ -209,17 +231,23 @@ impl Registrar {
             outdated.values().for_each(|(_, task)| task.abort());
             tokio::select! {
                 _ = changes.changed() => {}
-                Some(Err(error)) = tasks.join_next() => assert!(error.is_cancelled(), "a probe has panicked"),
+                Some(Err(error)) = tasks.join_next() => {
+                    assert!(error.is_cancelled(), "a probe has panicked")
+                }
             }
         }
     }
 
     async fn probe(self: Arc<Self>, definition: Arc<CheckDefinition>, status: HealthStatus) {
-        let CheckKind::Probe { probe, interval, timeout, thresholds } = &definition.kind else { return };
+        let CheckKind::Probe { probe, interval, timeout, thresholds } = &definition.kind else {
+            return;
+        };
         let mut tracker = HealthTracker::new(*thresholds, status);
         loop {
             let result = probe.run(*timeout).await;
-            self.update(|table| table.report(&definition, tracker.record(result.status), &result.output));
+            self.update(|table| {
+                table.report(&definition, tracker.record(result.status), &result.output)
+            });
             sleep(*interval).await;
         }
     }
@@ -233,10 +261,18 @@ impl Registrar {
             let wanted = Arc::new(self.lock().wanted(|_| true));
             self.wanted.send_replace(wanted.clone());
             let leases = self.leases.borrow().clone();
-            for token in wanted.values().map(|(token, _)| token).chain(leases.iter().map(|lease| &lease.token)) {
+            for token in wanted
+                .values()
+                .map(|(token, _)| token)
+                .chain(leases.iter().map(|lease| &lease.token))
+            {
                 if running.insert(token.clone()) {
-                    let publishing =
-                        publish(self.client.clone(), token.clone(), self.wanted.subscribe(), self.leases.clone());
+                    let publishing = publish(
+                        self.client.clone(),
+                        token.clone(),
+                        self.wanted.subscribe(),
+                        self.leases.clone(),
+                    );
                     let token = token.clone();
                     tasks.spawn(async move {
                         publishing.await;

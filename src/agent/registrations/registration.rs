@@ -51,7 +51,11 @@ impl ServiceDefinition {
 
     /// Returns the meta of the member. Tags and service meta are where `quorate run --meta` has
     /// them, so `http_sd` and our clients need to know nothing about registrations.
-    pub(super) fn member_meta(&self, config: &Config, checks: Vec<CheckSummary>) -> Result<Meta, IdentError> {
+    pub(super) fn member_meta(
+        &self,
+        config: &Config,
+        checks: Vec<CheckSummary>,
+    ) -> Result<Meta, IdentError> {
         let mut meta = json!(self.meta);
         meta["tags"] = json!(self.tags);
         meta[InstanceDetails::KEY] = json!(InstanceDetails {
@@ -70,7 +74,11 @@ impl ServiceDefinition {
 
     /// Returns the service as the catalog would have it, without checks.
     pub fn instance(&self, config: &Config) -> Option<Instance> {
-        Instance::parse(&self.name, &self.key().ok()?.1, &self.member_meta(config, Vec::new()).ok()?)
+        Instance::parse(
+            &self.name,
+            &self.key().ok()?.1,
+            &self.member_meta(config, Vec::new()).ok()?,
+        )
     }
 }
 
@@ -79,7 +87,11 @@ impl ServiceDefinition {
 pub(crate) struct LocalRegistration {
     pub service: Option<Arc<ServiceDefinition>>,
     pub checks: Vec<LocalCheck>,
-    #[serde(rename = "access_token", serialize_with = "write_token", deserialize_with = "read_token")]
+    #[serde(
+        rename = "access_token",
+        serialize_with = "write_token",
+        deserialize_with = "read_token"
+    )]
     pub(super) token: AccessToken,
     /// True until a server has confirmed that the access token may write the scope.
     pub(super) is_provisional: bool,
@@ -138,7 +150,8 @@ impl LocalRegistration {
             // An operator must be able to drain a service of an agent that is full.
             CheckKind::Maintenance => 0,
         };
-        let of_service = self.service.as_ref().map_or(0, |service| REGISTRATION_BYTES + text_cost(service));
+        let of_service =
+            self.service.as_ref().map_or(0, |service| REGISTRATION_BYTES + text_cost(service));
         self.cost = of_service + self.checks.iter().map(of_check).sum::<usize>();
     }
 }
@@ -147,11 +160,16 @@ fn text_cost(definition: &impl Serialize) -> usize {
     TEXT_FACTOR * json!(definition).to_string().len()
 }
 
-pub(super) fn write_token<S: Serializer>(token: &AccessToken, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn write_token<S: Serializer>(
+    token: &AccessToken,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     token.expose().serialize(serializer)
 }
 
-pub(super) fn read_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AccessToken, D::Error> {
+pub(super) fn read_token<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<AccessToken, D::Error> {
     match Option::<String>::deserialize(deserializer)? {
         Some(text) => AccessToken::new(&text).map_err(serde::de::Error::custom),
         None => Ok(AccessToken::default()),

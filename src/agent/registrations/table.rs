@@ -59,7 +59,10 @@ impl RegistrationTable {
         &self.rows
     }
 
-    pub fn readable<'a>(&'a self, requester: &'a Requester) -> impl Iterator<Item = &'a LocalRegistration> {
+    pub fn readable<'a>(
+        &'a self,
+        requester: &'a Requester,
+    ) -> impl Iterator<Item = &'a LocalRegistration> {
         self.rows.iter().filter(|row| requester.may_read(row))
     }
 
@@ -89,7 +92,11 @@ impl RegistrationTable {
             let Some(key) = service.key().ok().filter(&is_selected) else { continue };
             match self.member_meta(service, row, &of_node) {
                 Ok(meta) => _ = wanted.insert(key, (row.token.clone(), meta)),
-                Err(why) => tracing::warn!("{:?} is not listed: {}", service.id, RegistrationError::from(why)),
+                Err(why) => tracing::warn!(
+                    "{:?} is not listed: {}",
+                    service.id,
+                    RegistrationError::from(why)
+                ),
             }
         }
         wanted
@@ -130,12 +137,17 @@ impl RegistrationTable {
         requester: &Requester,
         is_sought: impl Fn(&LocalRegistration) -> bool,
     ) -> Result<Option<usize>, RegistrationError> {
-        let index = self.find(requester, &is_sought)?.or_else(|| self.rows.iter().position(is_sought));
+        let index =
+            self.find(requester, &is_sought)?.or_else(|| self.rows.iter().position(is_sought));
         index.map(|index| requester.check_change(&self.rows[index]).map(|()| index)).transpose()
     }
 
     /// Returns the index of a service that the caller is about to change, and that has to exist.
-    pub fn find_service(&self, requester: &Requester, id: &str) -> Result<usize, RegistrationError> {
+    pub fn find_service(
+        &self,
+        requester: &Requester,
+        id: &str,
+    ) -> Result<usize, RegistrationError> {
         let index = self.find(requester, |row| row.service_id() == Some(id))?;
         index.ok_or_else(|| RegistrationError::UnknownService(id.to_owned()))
     }
@@ -176,7 +188,11 @@ impl RegistrationTable {
     }
 
     /// Removes a service with its checks, if it exists.
-    pub fn deregister_service(&mut self, requester: &Requester, id: &str) -> Result<(), RegistrationError> {
+    pub fn deregister_service(
+        &mut self,
+        requester: &Requester,
+        id: &str,
+    ) -> Result<(), RegistrationError> {
         if let Some(index) = self.find_any(requester, |row| row.service_id() == Some(id))? {
             self.remove(index, "at a caller's request");
         }
@@ -184,7 +200,11 @@ impl RegistrationTable {
     }
 
     /// Removes a check, if it exists.
-    pub fn deregister_check(&mut self, requester: &Requester, id: &str) -> Result<(), RegistrationError> {
+    pub fn deregister_check(
+        &mut self,
+        requester: &Requester,
+        id: &str,
+    ) -> Result<(), RegistrationError> {
         if let Some(index) = self.find_any(requester, |row| row.check(id).is_some())? {
             self.remove_checks(index, |check| check.id() == id);
         }
@@ -201,7 +221,8 @@ impl RegistrationTable {
     ) -> Result<(), RegistrationError> {
         let index = self.find(requester, |row| row.check(id).is_some())?;
         let check = index.and_then(|index| self.rows[index].check(id));
-        let definition = check.ok_or_else(|| RegistrationError::UnknownCheck(id.to_owned()))?.definition.clone();
+        let definition =
+            check.ok_or_else(|| RegistrationError::UnknownCheck(id.to_owned()))?.definition.clone();
         if !matches!(definition.kind, CheckKind::Ttl(_)) {
             return Err(RegistrationError::NotTtl(id.to_owned()));
         }
@@ -217,19 +238,33 @@ impl RegistrationTable {
     ) -> Result<LocalRegistration, RegistrationError> {
         let token = requester.token.clone();
         let service = service.map(Arc::new);
-        let mut row = LocalRegistration { service, checks: Vec::new(), token, is_provisional: false, cost: 0 };
+        let mut row = LocalRegistration {
+            service,
+            checks: Vec::new(),
+            token,
+            is_provisional: false,
+            cost: 0,
+        };
         match requester.rights {
             Some(_) => requester.check_write(&row)?,
             // A service that registers again during an outage must not lose its place.
-            None => row.is_provisional = !self.authorised().any(|it| requester.owns(it) && it.scope() == row.scope()),
+            None => {
+                row.is_provisional =
+                    !self.authorised().any(|it| requester.owns(it) && it.scope() == row.scope())
+            }
         }
         Ok(row)
     }
 
     /// Adds a registration, or replaces its earlier version. As in Consul, it takes over the ids of
     /// its checks from other registrations.
-    fn install(&mut self, requester: &Requester, mut row: LocalRegistration) -> Result<(), RegistrationError> {
-        for other in self.rows.iter().filter(|other| requester.knows(other) && other.overlaps(&row)) {
+    fn install(
+        &mut self,
+        requester: &Requester,
+        mut row: LocalRegistration,
+    ) -> Result<(), RegistrationError> {
+        for other in self.rows.iter().filter(|other| requester.knows(other) && other.overlaps(&row))
+        {
             requester.check_change(other)?;
             if row.is_provisional && !other.is_provisional {
                 return Err(RegistrationError::Unverified(other.label().to_owned()));
@@ -248,7 +283,10 @@ impl RegistrationTable {
                 old.check(check.id()).into_iter().for_each(|old| check.inherit(old));
             }
         } else if row.is_provisional {
-            tracing::warn!(id = row.label(), "a registration is not listed until a server has authorised it");
+            tracing::warn!(
+                id = row.label(),
+                "a registration is not listed until a server has authorised it"
+            );
         } else {
             tracing::info!("{:?} is registered", row.label());
         }
@@ -259,19 +297,32 @@ impl RegistrationTable {
 
     /// Lets an access token use half of the room that the others leave. All access tokens without
     /// an authorised registration count as one, because they may be made up.
-    fn check_room(&self, row: &LocalRegistration, old: Option<usize>) -> Result<(), RegistrationError> {
+    fn check_room(
+        &self,
+        row: &LocalRegistration,
+        old: Option<usize>,
+    ) -> Result<(), RegistrationError> {
         let known = self.authorised().map(|row| &row.token).collect::<HashSet<_>>();
-        let payer =
-            |row: &LocalRegistration| (!row.is_provisional || known.contains(&row.token)).then(|| row.token.clone());
-        if old.is_some_and(|old| payer(&self.rows[old]) == payer(row) && row.cost <= self.rows[old].cost) {
+        let payer = |row: &LocalRegistration| {
+            (!row.is_provisional || known.contains(&row.token)).then(|| row.token.clone())
+        };
+        if old.is_some_and(|old| {
+            payer(&self.rows[old]) == payer(row) && row.cost <= self.rows[old].cost
+        }) {
             return Ok(());
         }
 
-        let others = self.rows.iter().enumerate().filter(|(index, _)| Some(*index) != old).map(|(_, other)| other);
+        let others = self
+            .rows
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| Some(*index) != old)
+            .map(|(_, other)| other);
         let all = others.chain([row]);
         let own = all.clone().filter(|other| payer(other) == payer(row));
         let leases = all.clone().filter_map(payer).collect::<HashSet<_>>().len();
-        let needed = all.chain(own.clone()).map(|row| row.cost).sum::<usize>() + leases * TOKEN_BYTES;
+        let needed =
+            all.chain(own.clone()).map(|row| row.cost).sum::<usize>() + leases * TOKEN_BYTES;
         let is_full = needed > AgentBudget::of(&self.config).registration_bytes;
         match row.is_provisional {
             true if is_full || own.filter(|row| row.is_provisional).count() > PROVISIONAL_MAX => {
@@ -303,8 +354,15 @@ impl RegistrationTable {
 /// Changes that the agent makes by itself.
 impl RegistrationTable {
     /// Records the status of a check, unless the check has been replaced or removed.
-    pub(super) fn report(&mut self, definition: &Arc<CheckDefinition>, status: HealthStatus, output: &str) {
-        self.update_checks(|check| Arc::ptr_eq(&check.definition, definition) && check.report(status, output));
+    pub(super) fn report(
+        &mut self,
+        definition: &Arc<CheckDefinition>,
+        status: HealthStatus,
+        output: &str,
+    ) {
+        self.update_checks(|check| {
+            Arc::ptr_eq(&check.definition, definition) && check.report(status, output)
+        });
     }
 
     /// Expires TTL checks, and deregisters the services that have been critical for too long.
@@ -312,15 +370,27 @@ impl RegistrationTable {
         self.update_checks(|check| check.expire(now));
         for index in (0..self.rows.len()).rev() {
             let row = &self.rows[index];
-            if row.service.is_some() && !row.is_provisional && row.checks.iter().any(|it| it.is_abandoned(now)) {
-                self.remove(index, "because it was critical for longer than its DeregisterCriticalServiceAfter");
+            if row.service.is_some()
+                && !row.is_provisional
+                && row.checks.iter().any(|it| it.is_abandoned(now))
+            {
+                self.remove(
+                    index,
+                    "because it was critical for longer than its DeregisterCriticalServiceAfter",
+                );
             }
         }
     }
 
     /// Confirms or drops the provisional registrations of an access token, by a server's verdict.
-    pub(super) fn authorise(&mut self, token: &AccessToken, verdict: &Result<Requester, RegistrationError>) {
-        while let Some(index) = self.rows.iter().position(|row| row.is_provisional && row.token == *token) {
+    pub(super) fn authorise(
+        &mut self,
+        token: &AccessToken,
+        verdict: &Result<Requester, RegistrationError>,
+    ) {
+        while let Some(index) =
+            self.rows.iter().position(|row| row.is_provisional && row.token == *token)
+        {
             let row = &mut self.rows[index];
             match verdict.clone().and_then(|requester| requester.check_write(row)) {
                 Ok(()) => {
@@ -331,7 +401,11 @@ impl RegistrationTable {
                 }
                 Err(RegistrationError::Unverified(_)) => return,
                 Err(why) => {
-                    tracing::warn!(id = row.label(), %why, "a provisional registration was rejected");
+                    tracing::warn!(
+                        id = row.label(),
+                        %why,
+                        "a provisional registration was rejected"
+                    );
                     self.remove(index, "and has to register again with a valid access token");
                 }
             }
@@ -346,7 +420,14 @@ impl RegistrationTable {
     /// Calls a function for each check. The function returns whether it has changed the status.
     fn update_checks(&mut self, update: impl Fn(&mut LocalCheck) -> bool) {
         for index in 0..self.rows.len() {
-            if self.rows[index].checks.iter_mut().map(&update).filter(|has_changed| *has_changed).count() > 0 {
+            if self.rows[index]
+                .checks
+                .iter_mut()
+                .map(&update)
+                .filter(|has_changed| *has_changed)
+                .count()
+                > 0
+            {
                 self.touch(index);
             }
         }
@@ -358,7 +439,9 @@ impl RegistrationTable {
         let row = self.rows[index].clone();
         for other_index in (0..self.rows.len()).rev().filter(|other_index| *other_index != index) {
             let other = &self.rows[other_index];
-            if !other.overlaps(&row) || (row.is_provisional && other.is_provisional && other.token != row.token) {
+            if !other.overlaps(&row)
+                || (row.is_provisional && other.is_provisional && other.token != row.token)
+            {
                 continue;
             }
             if other.is_provisional {
@@ -385,7 +468,8 @@ impl RegistrationTable {
     }
 
     fn touch(&mut self, index: usize) {
-        let affected = if self.rows[index].service.is_some() { &self.rows[index..=index] } else { &self.rows };
+        let affected =
+            if self.rows[index].service.is_some() { &self.rows[index..=index] } else { &self.rows };
         let keys = affected.iter().filter_map(|row| row.service.as_ref()?.key().ok());
         self.touched.get_or_insert_default().extend(keys);
     }

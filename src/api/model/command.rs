@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::entry::UnixMillis;
-use super::ident::{CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, Owner, Revision, Token};
+use super::ident::{
+    CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, Owner, Revision, Token,
+};
 
 /// The most commands in a batch.
 pub const BATCH_LEN_MAX: usize = 1_000;
@@ -111,7 +113,9 @@ impl Action {
         match self {
             // A takeover could undo a later one. Without a lease, the repetition could register a
             // name that its owner has given up since.
-            Action::Register { lease, condition, .. } => lease.is_some() && *condition == Condition::Free,
+            Action::Register { lease, condition, .. } => {
+                lease.is_some() && *condition == Condition::Free
+            }
             // Without a token, the repetition could end a later grant.
             Action::Unregister { token, .. } | Action::Leave { token, .. } => token.is_some(),
             Action::Join { .. } | Action::RevokeLease { .. } => true,

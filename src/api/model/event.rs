@@ -191,7 +191,8 @@ impl Filter {
         }
         match subject {
             Subject::Name(name) => {
-                self.names.contains(name) || self.name_prefixes.iter().any(|prefix| name.as_str().starts_with(prefix))
+                self.names.contains(name)
+                    || self.name_prefixes.iter().any(|prefix| name.as_str().starts_with(prefix))
             }
             Subject::Group(group) => {
                 self.groups.contains(group)
@@ -203,11 +204,16 @@ impl Filter {
     /// Returns the name, if the filter wants one name and nothing else.
     pub fn only_name(&self) -> Option<&Name> {
         let [name] = &self.names[..] else { return None };
-        (self.name_prefixes.is_empty() && self.groups.is_empty() && self.group_prefixes.is_empty()).then_some(name)
+        (self.name_prefixes.is_empty() && self.groups.is_empty() && self.group_prefixes.is_empty())
+            .then_some(name)
     }
 
     /// Returns the wanted part of a change set, if any. See [`ChangeSet::part`].
     pub fn apply(&self, set: &Arc<ChangeSet>) -> Option<Arc<ChangeSet>> {
-        if self.is_everything() { Some(Arc::clone(set)) } else { ChangeSet::part(set, |subject| self.wants(subject)) }
+        if self.is_everything() {
+            Some(Arc::clone(set))
+        } else {
+            ChangeSet::part(set, |subject| self.wants(subject))
+        }
     }
 }

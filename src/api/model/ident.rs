@@ -289,7 +289,9 @@ impl FromStr for Meta {
         }
         match portable_json(what, text) {
             Ok(compact) => Ok(Self::committed(&compact)),
-            Err(_) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() => Err(not_an_object),
+            Err(_) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() => {
+                Err(not_an_object)
+            }
             Err(error) => Err(error),
         }
     }
@@ -314,13 +316,15 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
     while let Some(first) = rest.chars().next() {
         let (token, after) = rest.split_at(token_len(first, rest));
         match first {
-            '{' | '[' if depth == JSON_DEPTH_MAX => return refuse("may have 32 levels of objects and arrays at most"),
+            '{' | '[' if depth == JSON_DEPTH_MAX => {
+                return refuse("may have 32 levels of objects and arrays at most");
+            }
             '{' | '[' => depth += 1,
             '}' | ']' => depth = depth.saturating_sub(1),
             '-' | '0'..='9' if !is_portable_number(token) => {
                 return refuse(
-                    "has a number that is too large for a double, or longer than 100 characters (30 with an \
-                     exponent): send it as a string",
+                    "has a number that is too large for a double, or longer than 100 characters \
+                     (30 with an exponent): send it as a string",
                 );
             }
             _ => {}
@@ -330,7 +334,9 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
     }
     match serde_json::from_str::<serde_json::Value>(json) {
         Ok(_) => Ok(compact),
-        Err(_) => refuse("has something that JSON parsers refuse, such as half a surrogate pair (\\ud800)"),
+        Err(_) => refuse(
+            "has something that JSON parsers refuse, such as half a surrogate pair (\\ud800)",
+        ),
     }
 }
 
@@ -344,14 +350,17 @@ fn token_len(first: char, text: &str) -> usize {
     };
     let len = match first {
         '"' => text.bytes().skip(1).position(ends_string).map(|inner| inner + 2),
-        '-' | '0'..='9' => text.bytes().position(|byte| !byte.is_ascii_digit() && !b"+-.eE".contains(&byte)),
+        '-' | '0'..='9' => {
+            text.bytes().position(|byte| !byte.is_ascii_digit() && !b"+-.eE".contains(&byte))
+        }
         _ => Some(first.len_utf8()),
     };
     len.unwrap_or(text.len())
 }
 
 fn is_portable_number(number: &str) -> bool {
-    let len_max = if number.contains(['e', 'E']) { EXPONENT_NUMBER_LEN_MAX } else { NUMBER_LEN_MAX };
+    let len_max =
+        if number.contains(['e', 'E']) { EXPONENT_NUMBER_LEN_MAX } else { NUMBER_LEN_MAX };
     number.len() <= len_max && number.parse::<f64>().is_ok_and(f64::is_finite)
 }
 
@@ -436,12 +445,14 @@ impl Token {
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
         let what = "a token";
         match mode {
-            Mode::Cp => {
-                decimal(text).map(Token::Cp).ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" })
-            }
+            Mode::Cp => decimal(text)
+                .map(Token::Cp)
+                .ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" }),
             Mode::Ap => {
-                let malformed =
-                    || IdentError::Malformed { what, why: "of ap is four hexadecimal numbers joined by dots" };
+                let malformed = || IdentError::Malformed {
+                    what,
+                    why: "of ap is four hexadecimal numbers joined by dots",
+                };
                 let mut parts = text.split('.').map(hexadecimal);
                 let mut next = || parts.next().flatten().ok_or_else(malformed);
                 let token = ApToken { hlc: next()?, node: next()?, run: next()?, number: next()? };
@@ -456,7 +467,10 @@ impl Token {
 
 /// Parses a number that has only one text: no sign, no leading zeros.
 fn decimal(text: &str) -> Option<u64> {
-    if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) || (text.len() > 1 && text.starts_with('0')) {
+    if text.is_empty()
+        || !text.bytes().all(|b| b.is_ascii_digit())
+        || (text.len() > 1 && text.starts_with('0'))
+    {
         return None;
     }
     text.parse().ok()
@@ -501,9 +515,9 @@ impl Revision {
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
         let what = "a revision";
         match mode {
-            Mode::Cp => {
-                decimal(text).map(Revision::Cp).ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" })
-            }
+            Mode::Cp => decimal(text)
+                .map(Revision::Cp)
+                .ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" }),
             Mode::Ap if text.is_empty() => Err(IdentError::Empty { what }),
             Mode::Ap if !text.bytes().all(|b| b.is_ascii_graphic() && b != b'"') => {
                 Err(IdentError::Malformed { what, why: "may have visible ASCII characters only" })
@@ -541,8 +555,13 @@ impl Position {
             return Revision::parse(mode, text).map(Self::from);
         };
         let revision = Revision::parse(mode, revision)?;
-        let cluster = u32::from_str_radix(cluster, 16).ok().filter(|parsed| format!("{parsed:08x}") == cluster);
-        let malformed = IdentError::Malformed { what: "a position", why: "is a revision, or the id of an event" };
+        let cluster = u32::from_str_radix(cluster, 16)
+            .ok()
+            .filter(|parsed| format!("{parsed:08x}") == cluster);
+        let malformed = IdentError::Malformed {
+            what: "a position",
+            why: "is a revision, or the id of an event",
+        };
         Ok(Self { revision, cluster: Some(cluster.ok_or(malformed)?) })
     }
 }
@@ -578,7 +597,8 @@ mod tests {
     fn a_token_is_written_in_hexadecimal() {
         for number in [0, 1, 15, 16, 0xabc, 0x0fff_ffff, u64::MAX >> 4, u64::MAX] {
             let token = ApToken { hlc: number, node: 1, run: !number, number };
-            let expected = format!("{:x}.{:x}.{:x}.{:x}", token.hlc, token.node, token.run, token.number);
+            let expected =
+                format!("{:x}.{:x}.{:x}.{:x}", token.hlc, token.node, token.run, token.number);
             assert_eq!((token.text(), Token::Ap(token).to_string()), (expected.clone(), expected));
         }
     }

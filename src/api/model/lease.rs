@@ -53,7 +53,10 @@ pub struct KeepAlive {
 impl KeepAlive {
     /// Returns each lease with the tokens to check for it.
     pub fn each(&self) -> impl Iterator<Item = (&LeaseId, &[Token])> {
-        self.leases.iter().enumerate().map(|(at, lease)| (lease, if at == 0 { &self.tokens[..] } else { &[] }))
+        self.leases
+            .iter()
+            .enumerate()
+            .map(|(at, lease)| (lease, if at == 0 { &self.tokens[..] } else { &[] }))
     }
 }
 
@@ -158,6 +161,8 @@ pub fn is_after(holder: &Holder, cursor: &str) -> Option<bool> {
     let (last_group, last_member) = cursor.strip_prefix("member:")?.split_once('\u{1f}')?;
     Some(match holder {
         Holder::Owner(..) => false,
-        Holder::Member(group, member) => (group.as_str(), member.as_str()) > (last_group, last_member),
+        Holder::Member(group, member) => {
+            (group.as_str(), member.as_str()) > (last_group, last_member)
+        }
     })
 }

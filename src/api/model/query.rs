@@ -70,10 +70,18 @@ pub struct Page {
 
 impl Page {
     /// Returns the part of a map that the page asks for, without its limit.
-    pub fn of<'a, K: Ord + Borrow<str>, V>(&'a self, map: &'a BTreeMap<K, V>) -> impl Iterator<Item = (&'a K, &'a V)> {
+    pub fn of<'a, K: Ord + Borrow<str>, V>(
+        &'a self,
+        map: &'a BTreeMap<K, V>,
+    ) -> impl Iterator<Item = (&'a K, &'a V)> {
         let prefix = self.prefix.as_str();
-        let start = self.after.as_deref().filter(|after| *after >= prefix).map_or(Included(prefix), Excluded);
-        map.range::<str, _>((start, Unbounded)).take_while(move |(key, _)| (*key).borrow().starts_with(prefix))
+        let start = self
+            .after
+            .as_deref()
+            .filter(|after| *after >= prefix)
+            .map_or(Included(prefix), Excluded);
+        map.range::<str, _>((start, Unbounded))
+            .take_while(move |(key, _)| (*key).borrow().starts_with(prefix))
     }
 }
 
@@ -130,7 +138,10 @@ pub enum Answer {
 
 impl Answer {
     /// Returns one page of a list of entries, as [`cut_page`] does.
-    pub fn entries<K: ToString>(list: impl Iterator<Item = (K, Option<Entry>)>, limit: usize) -> Self {
+    pub fn entries<K: ToString>(
+        list: impl Iterator<Item = (K, Option<Entry>)>,
+        limit: usize,
+    ) -> Self {
         let (entries, next) = cut_page(list, limit, |entry| entry.meta.size());
         Self::Entries { entries, next }
     }

@@ -23,7 +23,10 @@ pub struct BatchBody<'a> {
     /// 1 to 1,000 commands, applied in this order. After a refused command the others go on; if one
     /// is malformed, none is applied.
     #[serde(borrow)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<CommandBody<'a>>, min_items = 1, max_items = 1_000))]
+    #[cfg_attr(
+        feature = "openapi",
+        schema(value_type = Vec<CommandBody<'a>>, min_items = 1, max_items = 1_000)
+    )]
     pub commands: Vec<&'a RawValue>,
 }
 
@@ -93,16 +96,23 @@ pub fn read_command(mode: Mode, item: &RawValue) -> Result<Action, InvalidComman
     match serde_json::from_str::<CommandBody>(item.get()) {
         Ok(command) => command.action(mode),
         // Single requests have this field, so calling it unknown would mislead.
-        Err(error) if error.to_string().starts_with("unknown field `ttl_ms`") => Err(InvalidCommand::TtlInBatch),
+        Err(error) if error.to_string().starts_with("unknown field `ttl_ms`") => {
+            Err(InvalidCommand::TtlInBatch)
+        }
         Err(error) => Err(error.into()),
     }
 }
 
 /// Writes a batch of these commands. None if one of them is about a lease, which no batch takes.
 pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
-    let command = |action| CommandBody::of(action).map(|body| to_raw_value(&body).expect("a command is JSON"));
+    let command = |action| {
+        CommandBody::of(action).map(|body| to_raw_value(&body).expect("a command is JSON"))
+    };
     let commands = actions.iter().map(command).collect::<Option<Vec<_>>>()?;
-    Some(bytes(128 * (1 + actions.len()), &BatchBody { commands: commands.iter().map(AsRef::as_ref).collect() }))
+    Some(bytes(
+        128 * (1 + actions.len()),
+        &BatchBody { commands: commands.iter().map(AsRef::as_ref).collect() },
+    ))
 }
 
 /// Writes the answer to a batch.
@@ -119,14 +129,15 @@ impl<'a> BatchResultBody<'a> {
     fn of(mode: Mode, outcome: &'a Outcome) -> Self {
         let status = outcome_status(outcome);
         match outcome {
-            Outcome::Granted { entry, hides } => {
-                Self::Granted(GrantedBody { status, entry: EntryBody::granted(entry, hides.as_ref()) })
-            }
+            Outcome::Granted { entry, hides } => Self::Granted(GrantedBody {
+                status,
+                entry: EntryBody::granted(entry, hides.as_ref()),
+            }),
             Outcome::Held { entry } => Self::Granted(GrantedBody { status, entry: entry.into() }),
             Outcome::Ended(ended) => Self::Ended(EndedResultBody { status, ended: *ended }),
-            Outcome::Refused(refusal) => {
-                Self::Refused((&Problem::refused(refusal, Some(Certainty::NotApplied)).of_mode(mode)).into())
-            }
+            Outcome::Refused(refusal) => Self::Refused(
+                (&Problem::refused(refusal, Some(Certainty::NotApplied)).of_mode(mode)).into(),
+            ),
             Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
                 unreachable!("a batch holds no command of a lease")
             }
@@ -135,7 +146,11 @@ impl<'a> BatchResultBody<'a> {
 }
 
 /// Reads the answer to a batch of these commands.
-pub fn read_results(mode: Mode, actions: &[Action], body: &[u8]) -> Result<Vec<Outcome>, DecodeError> {
+pub fn read_results(
+    mode: Mode,
+    actions: &[Action],
+    body: &[u8],
+) -> Result<Vec<Outcome>, DecodeError> {
     let BatchResultsBody { results, .. } = serde_json::from_slice(body)?;
     if results.len() != actions.len() {
         return Err(DecodeError::Count { wanted: actions.len(), found: results.len() });
@@ -143,15 +158,21 @@ pub fn read_results(mode: Mode, actions: &[Action], body: &[u8]) -> Result<Vec<O
     let outcome = |(action, result): (&Action, BatchResultBody)| {
         let is_grant = matches!(action, Action::Register { .. } | Action::Join { .. });
         match result {
-            BatchResultBody::Granted(GrantedBody { status, entry }) if is_grant => read::granted(mode, status, &entry),
-            BatchResultBody::Ended(EndedResultBody { status: 200, ended }) if !is_grant => Ok(Outcome::Ended(ended)),
+            BatchResultBody::Granted(GrantedBody { status, entry }) if is_grant => {
+                read::granted(mode, status, &entry)
+            }
+            BatchResultBody::Ended(EndedResultBody { status: 200, ended }) if !is_grant => {
+                Ok(Outcome::Ended(ended))
+            }
             BatchResultBody::Refused(body) => {
                 let status = body.status;
                 let refusal = read::refusal(mode, &read::received(mode, body)?)?;
                 refusal.map(Outcome::Refused).ok_or(DecodeError::Status(status))
             }
             BatchResultBody::Granted(GrantedBody { status, .. })
-            | BatchResultBody::Ended(EndedResultBody { status, .. }) => Err(DecodeError::Status(status)),
+            | BatchResultBody::Ended(EndedResultBody { status, .. }) => {
+                Err(DecodeError::Status(status))
+            }
         }
     };
     actions.iter().zip(results).map(outcome).collect()

@@ -86,7 +86,10 @@ impl<'a> EntryBody<'a> {
             Holder::Owner(name, owner) => (Some((name, owner)), None),
             Holder::Member(group, member) => (None, Some((group, member))),
         };
-        let hidden = |of: &'a HiddenOwner| HiddenBody { owner: of.owner.as_str().into(), token: (&of.token).into() };
+        let hidden = |of: &'a HiddenOwner| HiddenBody {
+            owner: of.owner.as_str().into(),
+            token: (&of.token).into(),
+        };
         Self {
             name: owned.map(|(name, _)| name.as_str().into()),
             owner: owned.map(|(_, owner)| owner.as_str().into()),
@@ -110,9 +113,13 @@ impl<'a> EntryBody<'a> {
             Self { group: Some(group), member: Some(member), joined_at: Some(since), .. } => {
                 (Holder::Member(group.parse()?, member.parse()?), *since)
             }
-            Self { group: None, name: Some(name), owner: Some(owner), registered_at: Some(since), .. } => {
-                (Holder::Owner(name.parse()?, owner.parse()?), *since)
-            }
+            Self {
+                group: None,
+                name: Some(name),
+                owner: Some(owner),
+                registered_at: Some(since),
+                ..
+            } => (Holder::Owner(name.parse()?, owner.parse()?), *since),
             _ => return Err(DecodeError::NoHolder),
         };
         Ok(Entry {

@@ -45,8 +45,11 @@ impl ChangedBody {
             ),
             // A position is an incarnation and the number of its next event, which only rises.
             Revision::Ap(text) => {
-                let of_read = text.split_once('~').and_then(|(_, position)| position.rsplit_once('.'));
-                of_read.zip(position.rsplit_once('.')).is_some_and(|(read, checked)| read.0 == checked.0)
+                let of_read =
+                    text.split_once('~').and_then(|(_, position)| position.rsplit_once('.'));
+                of_read
+                    .zip(position.rsplit_once('.'))
+                    .is_some_and(|(read, checked)| read.0 == checked.0)
             }
         }
     }

@@ -24,7 +24,10 @@ pub enum InvalidCommand {
     Meta(IdentError),
     #[error("{0}")]
     Condition(#[from] InvalidCondition),
-    #[error("a batch cannot create a lease: create the lease first, and pass `lease` instead of `ttl_ms`")]
+    #[error(
+        "a batch cannot create a lease: create the lease first, and pass `lease` instead of \
+         `ttl_ms`"
+    )]
     TtlInBatch,
 }
 
@@ -69,20 +72,25 @@ impl ConditionFields<'_> {
     /// Returns the one condition that is given, or [`Condition::Free`] if there is none.
     pub fn parse(self, mode: Mode) -> Result<Condition, InvalidCondition> {
         let takeover = self.takeover.then_some(Condition::Takeover);
-        let token = self.token.map(|text| Token::parse(mode, text)).transpose().map_err(InvalidCondition::Token)?;
+        let token = self
+            .token
+            .map(|text| Token::parse(mode, text))
+            .transpose()
+            .map_err(InvalidCondition::Token)?;
         let unchanged = match self.if_match {
             None => None,
             Some(IfMatch::Any) => Some(Condition::Present),
-            Some(IfMatch::Revision(text)) => {
-                Some(Condition::Unchanged(Revision::parse(mode, text).map_err(InvalidCondition::IfMatch)?))
-            }
+            Some(IfMatch::Revision(text)) => Some(Condition::Unchanged(
+                Revision::parse(mode, text).map_err(InvalidCondition::IfMatch)?,
+            )),
         };
         let absent = match self.if_none_match {
             None => None,
             Some("*") => Some(Condition::Absent),
             Some(_) => return Err(InvalidCondition::IfNoneMatch),
         };
-        let mut conditions = [takeover, token.map(Condition::Token), unchanged, absent].into_iter().flatten();
+        let mut conditions =
+            [takeover, token.map(Condition::Token), unchanged, absent].into_iter().flatten();
         match (conditions.next(), conditions.next()) {
             (condition, None) => Ok(condition.unwrap_or(Condition::Free)),
             (_, Some(_)) => Err(InvalidCondition::Several),
@@ -135,14 +143,25 @@ impl RegisterBody<'_> {
     /// Checks the fields, and returns the registration of a name with them.
     pub fn action(self, name: Name, condition: Condition) -> Result<Action, InvalidCommand> {
         let owner = self.owner.parse()?;
-        Ok(Action::Register { name, owner, meta: parse_meta(self.meta)?, lease: parse_lease(self.lease)?, condition })
+        Ok(Action::Register {
+            name,
+            owner,
+            meta: parse_meta(self.meta)?,
+            lease: parse_lease(self.lease)?,
+            condition,
+        })
     }
 }
 
 impl JoinBody<'_> {
     /// Checks the fields, and returns the command to join a group with them.
     pub fn action(self, group: Group, member: Member) -> Result<Action, InvalidCommand> {
-        Ok(Action::Join { group, member, meta: parse_meta(self.meta)?, lease: parse_lease(self.lease)? })
+        Ok(Action::Join {
+            group,
+            member,
+            meta: parse_meta(self.meta)?,
+            lease: parse_lease(self.lease)?,
+        })
     }
 }
 
@@ -250,9 +269,19 @@ pub struct LeaveCommand<'a> {
 impl<'a> CommandBody<'a> {
     /// Checks the fields, as for a single call.
     pub(super) fn action(self, mode: Mode) -> Result<Action, InvalidCommand> {
-        let parse_token = |text: Option<Cow<str>>| text.map(|text| Token::parse(mode, &text)).transpose();
+        let parse_token =
+            |text: Option<Cow<str>>| text.map(|text| Token::parse(mode, &text)).transpose();
         match self {
-            Self::Register(RegisterCommand { name, owner, meta, lease, takeover, token, if_match, if_none_match }) => {
+            Self::Register(RegisterCommand {
+                name,
+                owner,
+                meta,
+                lease,
+                takeover,
+                token,
+                if_match,
+                if_none_match,
+            }) => {
                 let condition = ConditionFields {
                     takeover,
                     token: token.as_deref(),
@@ -268,9 +297,11 @@ impl<'a> CommandBody<'a> {
             Self::Join(JoinCommand { group, member, meta, lease }) => {
                 JoinBody { meta, lease, ttl_ms: None }.action(group.parse()?, member.parse()?)
             }
-            Self::Leave(LeaveCommand { group, member, token }) => {
-                Ok(Action::Leave { group: group.parse()?, member: member.parse()?, token: parse_token(token)? })
-            }
+            Self::Leave(LeaveCommand { group, member, token }) => Ok(Action::Leave {
+                group: group.parse()?,
+                member: member.parse()?,
+                token: parse_token(token)?,
+            }),
         }
     }
 
@@ -293,15 +324,18 @@ impl<'a> CommandBody<'a> {
                     Condition::Free => {}
                     Condition::Takeover => command.takeover = true,
                     Condition::Token(token) => command.token = Some(text(token)),
-                    Condition::Unchanged(revision) => command.if_match = Some(revision.to_string().into()),
+                    Condition::Unchanged(revision) => {
+                        command.if_match = Some(revision.to_string().into())
+                    }
                     Condition::Present => command.if_match = Some("*".into()),
                     Condition::Absent => command.if_none_match = Some("*".into()),
                 }
                 Self::Register(command)
             }
-            Action::Unregister { name, token } => {
-                Self::Unregister(UnregisterCommand { name: name.as_str().into(), token: token.as_ref().map(text) })
-            }
+            Action::Unregister { name, token } => Self::Unregister(UnregisterCommand {
+                name: name.as_str().into(),
+                token: token.as_ref().map(text),
+            }),
             Action::Join { group, member, meta, lease } => Self::Join(JoinCommand {
                 group: group.as_str().into(),
                 member: member.as_str().into(),

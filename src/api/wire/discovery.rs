@@ -44,7 +44,8 @@ impl PrometheusTargets {
         let mut added = member.len() + TARGET_BYTES;
         let group = self.by_meta.entry(meta.clone()).or_insert_with(|| {
             let labels = labels(&self.group, meta);
-            added += TARGET_GROUP_BYTES + labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+            added += TARGET_GROUP_BYTES
+                + labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
             PrometheusTargetGroup { targets: Vec::new(), labels }
         });
         group.targets.push(member.to_owned());
@@ -58,10 +59,12 @@ impl PrometheusTargets {
 }
 
 fn labels(group: &Group, meta: &Meta) -> BTreeMap<String, String> {
-    let values = serde_json::from_str::<BTreeMap<String, &RawValue>>(meta.as_str()).unwrap_or_default();
+    let values =
+        serde_json::from_str::<BTreeMap<String, &RawValue>>(meta.as_str()).unwrap_or_default();
     let own = values.into_iter().map(|(key, value)| {
         // A number is not parsed, so that it keeps all its digits.
-        let value = serde_json::from_str::<String>(value.get()).unwrap_or_else(|_| value.get().to_owned());
+        let value =
+            serde_json::from_str::<String>(value.get()).unwrap_or_else(|_| value.get().to_owned());
         let key = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         (format!("{META_LABELS}{key}"), value)
     });
@@ -74,9 +77,14 @@ mod tests {
 
     #[test]
     fn metas_become_labels_with_valid_names_and_text_values() {
-        let meta = r#"{"rack":"b2","size":12345678901234567890,"on call":true,"tags":["a","b"],"no":null,"ä":"\"\n"}"#;
+        let meta = concat!(
+            r#"{"rack":"b2","size":12345678901234567890,"on call":true,"tags":["a","#,
+            r#""b"],"no":null,"ä":"\"\n"}"#,
+        );
         let labels = labels(&"web".parse().unwrap(), &meta.parse().unwrap());
-        let labels = labels.iter().map(|(name, value)| (name.trim_start_matches("__meta_quorate_"), value.as_str()));
+        let labels = labels
+            .iter()
+            .map(|(name, value)| (name.trim_start_matches("__meta_quorate_"), value.as_str()));
         let expected = [
             ("group", "web"),
             ("meta__", "\"\n"),

@@ -119,7 +119,9 @@ impl<'a> DataBody<'a> {
         let revision = || position.map(|position| position.revision.to_string());
         let at = |quorum| Self::Position(PositionBody { revision: revision(), quorum });
         match event {
-            WatchEvent::State(entries) => Self::State(StateBody { entries: entries.iter().map(Into::into).collect() }),
+            WatchEvent::State(entries) => {
+                Self::State(StateBody { entries: entries.iter().map(Into::into).collect() })
+            }
             WatchEvent::Change(set) => Self::Changes(set.as_ref().into()),
             WatchEvent::Progress { quorum } => at(*quorum),
             WatchEvent::Synced
@@ -141,7 +143,8 @@ impl<'a> From<&'a ChangeSet> for ChangesBody<'a> {
 impl<'a> From<&'a Change> for ChangeBody<'a> {
     fn from(change: &'a Change) -> Self {
         let of = |kind: &'static str| Self { kind: kind.into(), ..Self::default() };
-        let with = |kind, entry: &'a Entry| Self { entry: Some(EntryBody::from(entry)), ..of(kind) };
+        let with =
+            |kind, entry: &'a Entry| Self { entry: Some(EntryBody::from(entry)), ..of(kind) };
         match change {
             Change::Registered { entry, previous } | Change::Updated { entry, previous } => {
                 let is_new = matches!(change, Change::Registered { .. });
@@ -162,8 +165,12 @@ impl<'a> From<&'a Change> for ChangeBody<'a> {
             Change::Left { entry, reason } => {
                 Self { reason: Some(reason_text(reason, LEFT).into()), ..with("left", entry) }
             }
-            Change::LeaseExpired { lease } => Self { lease: Some(lease.as_str().into()), ..of("lease_expired") },
-            Change::Conflict { record } => Self { record: Some(ConflictBody::of(record)), ..of("conflict") },
+            Change::LeaseExpired { lease } => {
+                Self { lease: Some(lease.as_str().into()), ..of("lease_expired") }
+            }
+            Change::Conflict { record } => {
+                Self { record: Some(ConflictBody::of(record)), ..of("conflict") }
+            }
         }
     }
 }
@@ -198,10 +205,13 @@ pub fn read_message(
         }
         "change" => {
             let ChangesBody { revision, changes } = serde_json::from_str(data)?;
-            let changes = changes.into_iter().map(|change| change.change(mode)).collect::<Result<_, _>>()?;
+            let changes =
+                changes.into_iter().map(|change| change.change(mode)).collect::<Result<_, _>>()?;
             WatchEvent::Change(Arc::new(ChangeSet { revision: revision.revision(mode)?, changes }))
         }
-        "progress" => WatchEvent::Progress { quorum: serde_json::from_str::<PositionBody>(data)?.quorum },
+        "progress" => {
+            WatchEvent::Progress { quorum: serde_json::from_str::<PositionBody>(data)?.quorum }
+        }
         "synced" => WatchEvent::Synced,
         "stalled" => WatchEvent::Stalled,
         "sure" => WatchEvent::Sure,
@@ -216,7 +226,8 @@ pub fn read_message(
 
 impl ChangeBody<'_> {
     fn change(self, mode: Mode) -> Result<Change, DecodeError> {
-        let optional = |body: &Option<EntryBody>| body.as_ref().map(|body| body.entry(mode)).transpose();
+        let optional =
+            |body: &Option<EntryBody>| body.as_ref().map(|body| body.entry(mode)).transpose();
         let entry = || optional(&self.entry)?.ok_or(DecodeError::NoEntry);
         let previous = || optional(&self.previous).map(|entry| entry.map(Box::new));
         let unknown = |what: &str| DecodeError::Change(what.to_owned());
@@ -226,8 +237,12 @@ impl ChangeBody<'_> {
             "ended" => Change::Ended { entry: entry()?, reason: self.reason(mode)? },
             "joined" => Change::Joined { entry: entry()? },
             "left" => Change::Left { entry: entry()?, reason: self.reason(mode)? },
-            "lease_expired" => Change::LeaseExpired { lease: self.lease.ok_or_else(|| unknown("lease"))?.parse()? },
-            "conflict" => Change::Conflict { record: self.record.ok_or_else(|| unknown("record"))?.record(mode)? },
+            "lease_expired" => {
+                Change::LeaseExpired { lease: self.lease.ok_or_else(|| unknown("lease"))?.parse()? }
+            }
+            "conflict" => Change::Conflict {
+                record: self.record.ok_or_else(|| unknown("record"))?.record(mode)?,
+            },
             kind => return Err(unknown(kind)),
         })
     }
@@ -237,7 +252,9 @@ impl ChangeBody<'_> {
             (Some(UNREGISTERED | LEFT), _) => Ok(EndReason::Given),
             (Some(LEASE_EXPIRED), _) => Ok(EndReason::LeaseExpired),
             (Some(LEASE_REVOKED), _) => Ok(EndReason::LeaseRevoked),
-            (Some(CONFLICT), Some(winner)) => Ok(EndReason::Conflict { winner: winner.token(mode)? }),
+            (Some(CONFLICT), Some(winner)) => {
+                Ok(EndReason::Conflict { winner: winner.token(mode)? })
+            }
             (reason, _) => Err(DecodeError::Change(format!("reason {reason:?}"))),
         }
     }

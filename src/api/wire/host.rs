@@ -7,10 +7,18 @@ use core::net::Ipv4Addr;
 pub fn split_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(ip) => ip.contains(':') && ip.bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b)),
-        None => !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b)),
+        Some(ip) => {
+            ip.contains(':') && ip.bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b))
+        }
+        None => {
+            !host.is_empty()
+                && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
+        }
     };
-    let port = port.parse().ok().filter(|number| *number > 0 && port.bytes().all(|b| b.is_ascii_digit()))?;
+    let port = port
+        .parse()
+        .ok()
+        .filter(|number| *number > 0 && port.bytes().all(|b| b.is_ascii_digit()))?;
     is_host.then_some((host, port))
 }
 
@@ -47,7 +55,9 @@ fn is_local_name(host: &str) -> bool {
 
 fn covers(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix('.') {
-        Some(domain) => host.match_indices('.').any(|(dot, _)| is_same_name(domain, &host[dot + 1..])),
+        Some(domain) => {
+            host.match_indices('.').any(|(dot, _)| is_same_name(domain, &host[dot + 1..]))
+        }
         None => pattern == "*" || is_same_name(pattern, host),
     }
 }
@@ -58,11 +68,19 @@ mod tests {
 
     #[test]
     fn an_address_has_a_host_and_a_port() {
-        for address in ["a:1", "10.0.0.5:80", "[::1]:65535", "[::ffff:10.0.0.5]:80", "web-1.eu_west.example.:80"] {
+        for address in [
+            "a:1",
+            "10.0.0.5:80",
+            "[::1]:65535",
+            "[::ffff:10.0.0.5]:80",
+            "web-1.eu_west.example.:80",
+        ] {
             assert!(split_address(address).is_some(), "{address}");
         }
-        for other in ["", "a", ":80", "a:", "a:0", "a:+80", "a:65536", "::1:80", "[]:80", "[a]:80", "a/b:80", "a b:80"]
-        {
+        for other in [
+            "", "a", ":80", "a:", "a:0", "a:+80", "a:65536", "::1:80", "[]:80", "[a]:80", "a/b:80",
+            "a b:80",
+        ] {
             assert!(split_address(other).is_none(), "{other}");
         }
     }

@@ -187,7 +187,11 @@ pub fn list(leases: &[LeaseInfo], next: Option<&str>, revision: &Revision) -> Ve
         ttl_ms: info.ttl_ms,
         credential: info.credential.as_ref().map(|name| name.as_str().into()),
     });
-    let page = LeasesBody { leases: infos.collect(), next: next.map(Into::into), revision: revision.into() };
+    let page = LeasesBody {
+        leases: infos.collect(),
+        next: next.map(Into::into),
+        revision: revision.into(),
+    };
     bytes(96 * (1 + leases.len()), &page)
 }
 
@@ -236,8 +240,15 @@ pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
 }
 
 /// Writes the answer to a keep-alive of many leases. The results are in the order of the leases.
-pub fn kept_alive_each(mode: Mode, leases: &[LeaseId], results: &[Result<KeepAliveReply, Refusal>]) -> Vec<u8> {
-    let results = leases.iter().zip(results).map(|(lease, result)| KeepAliveResultBody::of(mode, lease, result));
+pub fn kept_alive_each(
+    mode: Mode,
+    leases: &[LeaseId],
+    results: &[Result<KeepAliveReply, Refusal>],
+) -> Vec<u8> {
+    let results = leases
+        .iter()
+        .zip(results)
+        .map(|(lease, result)| KeepAliveResultBody::of(mode, lease, result));
     bytes(96 * (1 + leases.len()), &KeptAliveEachBody { results: results.collect() })
 }
 
@@ -271,7 +282,9 @@ impl KeepAliveResultBody {
     fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Refusal>, DecodeError> {
         match (self.status, self.expires_in_ms.zip(self.digest), self.code) {
             (200, Some((expires_in_ms, digest)), _) => {
-                KeptAliveBody { expires_in_ms, digest, lost: self.lost, ..KeptAliveBody::default() }.read(mode).map(Ok)
+                KeptAliveBody { expires_in_ms, digest, lost: self.lost, ..KeptAliveBody::default() }
+                    .read(mode)
+                    .map(Ok)
             }
             (status, _, Some(code)) => {
                 let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
@@ -284,13 +297,19 @@ impl KeepAliveResultBody {
 
 impl KeptAliveBody {
     fn read(self, mode: Mode) -> Result<KeepAliveReply, DecodeError> {
-        let tokens = |texts: &[String]| texts.iter().map(|text| Token::parse(mode, text)).collect::<Result<_, _>>();
+        let tokens = |texts: &[String]| {
+            texts.iter().map(|text| Token::parse(mode, text)).collect::<Result<_, _>>()
+        };
         Ok(KeepAliveReply {
             expires_in_ms: self.expires_in_ms,
             digest: self.digest.parse()?,
             ended: tokens(&self.ended)?,
             unconfirmed: tokens(&self.unconfirmed)?,
-            lost: self.lost.into_iter().map(|record| record.record(mode)).collect::<Result<_, _>>()?,
+            lost: self
+                .lost
+                .into_iter()
+                .map(|record| record.record(mode))
+                .collect::<Result<_, _>>()?,
         })
     }
 }
@@ -307,7 +326,9 @@ pub fn read_kept_alive_each(
     body: &[u8],
 ) -> Result<Vec<Result<KeepAliveReply, Refusal>>, DecodeError> {
     let KeptAliveEachBody { results } = serde_json::from_slice(body)?;
-    if results.len() != leases.len() || results.iter().zip(leases).any(|(of, lease)| of.lease != lease.as_str()) {
+    if results.len() != leases.len()
+        || results.iter().zip(leases).any(|(of, lease)| of.lease != lease.as_str())
+    {
         return Err(DecodeError::Count { wanted: leases.len(), found: results.len() });
     }
     results.into_iter().map(|result| result.read(mode)).collect()
@@ -316,7 +337,8 @@ pub fn read_kept_alive_each(
 /// Reads one page of leases, and where the next page begins.
 pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), DecodeError> {
     let LeasesBody { leases, next, .. } = serde_json::from_slice(body)?;
-    let leases = leases.iter().map(|body| info(&body.lease, body.ttl_ms, body.credential.as_deref()));
+    let leases =
+        leases.iter().map(|body| info(&body.lease, body.ttl_ms, body.credential.as_deref()));
     Ok((leases.collect::<Result<_, _>>()?, next.map(Into::into)))
 }
 
@@ -332,5 +354,9 @@ pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, DecodeError> 
 }
 
 fn info(lease: &str, ttl_ms: u64, credential: Option<&str>) -> Result<LeaseInfo, DecodeError> {
-    Ok(LeaseInfo { lease: lease.parse()?, ttl_ms, credential: credential.map(str::parse).transpose()? })
+    Ok(LeaseInfo {
+        lease: lease.parse()?,
+        ttl_ms,
+        credential: credential.map(str::parse).transpose()?,
+    })
 }

@@ -45,7 +45,9 @@ fn check_escapes(bytes: &[u8]) -> Result<(), UnquoteError> {
     let mut rest = bytes;
     while let Some(at) = rest.iter().position(|&b| b == b'%') {
         match rest.get(at + 1..at + 3) {
-            Some([a, b]) if a.is_ascii_hexdigit() && b.is_ascii_hexdigit() => rest = &rest[at + 3..],
+            Some([a, b]) if a.is_ascii_hexdigit() && b.is_ascii_hexdigit() => {
+                rest = &rest[at + 3..]
+            }
             _ => return Err(UnquoteError::Escape),
         }
     }

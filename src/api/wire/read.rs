@@ -1,6 +1,8 @@
 //! Reads answers back into what the model has. A server's texts are checked like a client's.
 
-use super::body::{EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody, entries};
+use super::body::{
+    EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody, entries,
+};
 use super::error::DecodeError;
 use super::lease::{self, LeaseBody};
 use super::status::{Certainty, Code, code_refusal};
@@ -25,7 +27,10 @@ pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeErr
     received(mode, serde_json::from_slice(body)?)
 }
 
-pub(super) fn received(mode: Mode, body: ProblemBody<'_>) -> Result<ReceivedProblem<'_>, DecodeError> {
+pub(super) fn received(
+    mode: Mode,
+    body: ProblemBody<'_>,
+) -> Result<ReceivedProblem<'_>, DecodeError> {
     Ok(ReceivedProblem {
         code: Code::parse(&body.code).ok_or_else(|| DecodeError::Code(body.code.into_owned()))?,
         detail: body.detail.map(Into::into),
@@ -42,9 +47,16 @@ pub fn refusal(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Refusal>,
 }
 
 /// Returns the outcome of a command whose answer has a status below 300.
-pub fn outcome(mode: Mode, action: &Action, status: u16, body: &[u8]) -> Result<Outcome, DecodeError> {
+pub fn outcome(
+    mode: Mode,
+    action: &Action,
+    status: u16,
+    body: &[u8],
+) -> Result<Outcome, DecodeError> {
     match action {
-        Action::Register { .. } | Action::Join { .. } => granted(mode, status, &serde_json::from_slice(body)?),
+        Action::Register { .. } | Action::Join { .. } => {
+            granted(mode, status, &serde_json::from_slice(body)?)
+        }
         Action::CreateLease { .. } => {
             let LeaseBody { lease, ttl_ms, .. } = serde_json::from_slice(body)?;
             let lease = lease.parse()?;
@@ -54,7 +66,9 @@ pub fn outcome(mode: Mode, action: &Action, status: u16, body: &[u8]) -> Result<
                 _ => Err(DecodeError::Status(status)),
             }
         }
-        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } if status == 200 => {
+        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. }
+            if status == 200 =>
+        {
             let EndedBody { ended } = serde_json::from_slice(body)?;
             Ok(Outcome::Ended(ended))
         }
@@ -95,7 +109,9 @@ pub fn answer(mode: Mode, query: &Query, body: &[u8]) -> Result<Answer, DecodeEr
         }
         Query::Groups { .. } => {
             let GroupsBody { groups, next, .. } = serde_json::from_slice(body)?;
-            let count = |of: GroupBody| Ok::<_, DecodeError>(GroupCount { group: of.group.parse()?, count: of.count });
+            let count = |of: GroupBody| {
+                Ok::<_, DecodeError>(GroupCount { group: of.group.parse()?, count: of.count })
+            };
             let groups = groups.into_iter().map(count).collect::<Result<_, _>>()?;
             Answer::Groups { groups, next: next.map(Into::into) }
         }

@@ -75,7 +75,10 @@ impl Decoder {
     pub fn next_event(&mut self) -> Result<Option<SentEvent>, EventTooLong> {
         let mut begin = 0;
         let found = loop {
-            let Some(end) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') else { break None };
+            let Some(end) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n')
+            else {
+                break None;
+            };
             let end = self.searched + end;
             let line = String::from_utf8_lossy(&self.buffer[begin..end]).into_owned();
             begin = end + 1;
@@ -131,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_stream_is_decoded_wherever_it_is_cut() {
-        let stream = ": hello\r\nretry: 5\n\nevent: a\nid: 1\ndata: x\ndata:y\n\n\n:\n\ndata: é\n\nevent: c\n\nevent: d\ndata\n\n";
+        let stream = ": hello\r\nretry: 5\n\nevent: a\nid: 1\ndata: x\ndata:y\n\n\n:\n\ndata: é\n\n\
+            event: c\n\nevent: d\ndata\n\n";
         let event = |event: &str, data: &str, has_id| SentEvent {
             event: event.to_owned(),
             id: Some("1".to_owned()),

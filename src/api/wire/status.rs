@@ -73,7 +73,9 @@ impl Certainty {
     }
 
     pub fn parse(text: &str) -> Option<Self> {
-        [Certainty::NotApplied, Certainty::Unknown].into_iter().find(|certainty| certainty.as_str() == text)
+        [Certainty::NotApplied, Certainty::Unknown]
+            .into_iter()
+            .find(|certainty| certainty.as_str() == text)
     }
 }
 
@@ -126,8 +128,22 @@ pub static CODE_TABLE: &[CodeRow] = {
     &[
         row(NameTaken, "name_taken", Refusal, 409, None, "The name is taken."),
         row(NotFound, "not_found", Refusal, 404, None, "Not found."),
-        row(TokenStale, "token_stale", Refusal, 412, None, "The token does not match the current grant."),
-        row(RevisionStale, "revision_stale", Refusal, 412, None, "The entry has changed since that revision."),
+        row(
+            TokenStale,
+            "token_stale",
+            Refusal,
+            412,
+            None,
+            "The token does not match the current grant.",
+        ),
+        row(
+            RevisionStale,
+            "revision_stale",
+            Refusal,
+            412,
+            None,
+            "The entry has changed since that revision.",
+        ),
         row(NameExists, "name_exists", Refusal, 412, None, "The name is registered already."),
         row(LeaseUnknown, "lease_unknown", Refusal, 404, None, "There is no lease with that id."),
         row(LeaseExpired, "lease_expired", Refusal, 410, None, "The lease has ended."),
@@ -137,16 +153,66 @@ pub static CODE_TABLE: &[CodeRow] = {
             Refusal,
             409,
             None,
-            "A lease with that id exists: with another ttl or credential, or beyond a partition. Choose another id.",
+            "A lease with that id exists: with another ttl or credential, or beyond a partition. \
+             Choose another id.",
         ),
-        row(LeaseForeign, "lease_foreign", Refusal, 403, None, "The lease belongs to another credential."),
-        row(NodeUnknown, "node_unknown", Refusal, 404, None, "The cluster has no node with that id."),
-        row(NodeRemoved, "node_removed", Refusal, 410, None, "That node was removed. Its id cannot be used again."),
+        row(
+            LeaseForeign,
+            "lease_foreign",
+            Refusal,
+            403,
+            None,
+            "The lease belongs to another credential.",
+        ),
+        row(
+            NodeUnknown,
+            "node_unknown",
+            Refusal,
+            404,
+            None,
+            "The cluster has no node with that id.",
+        ),
+        row(
+            NodeRemoved,
+            "node_removed",
+            Refusal,
+            410,
+            None,
+            "That node was removed. Its id cannot be used again.",
+        ),
         row(NodeUnfit, "node_unfit", Refusal, 409, None, "A node is not fit for this change."),
-        row(NodeBehind, "node_behind", Deferral, 409, None, "The learner has not caught up with the log yet."),
-        row(QuorumAtRisk, "quorum_at_risk", Deferral, 409, None, "After this change too few voters could be reached."),
-        row(CannotLead, "cannot_lead", Deferral, 409, None, "No voter that could lead is reachable and up to date."),
-        row(ChangeUnderWay, "change_under_way", Deferral, 409, None, "Another change to the cluster is in progress."),
+        row(
+            NodeBehind,
+            "node_behind",
+            Deferral,
+            409,
+            None,
+            "The learner has not caught up with the log yet.",
+        ),
+        row(
+            QuorumAtRisk,
+            "quorum_at_risk",
+            Deferral,
+            409,
+            None,
+            "After this change too few voters could be reached.",
+        ),
+        row(
+            CannotLead,
+            "cannot_lead",
+            Deferral,
+            409,
+            None,
+            "No voter that could lead is reachable and up to date.",
+        ),
+        row(
+            ChangeUnderWay,
+            "change_under_way",
+            Deferral,
+            409,
+            None,
+            "Another change to the cluster is in progress.",
+        ),
         row(
             RevisionCompacted,
             "revision_compacted",
@@ -155,10 +221,31 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "The history no longer goes back to that revision.",
         ),
-        row(Unsure, "unsure", Deferral, 503, None, "This node is not sure that it knows all live entries."),
-        row(Full, "registry_full", Deferral, 507, None, "The registry has used its share of memory or disk."),
+        row(
+            Unsure,
+            "unsure",
+            Deferral,
+            503,
+            None,
+            "This node is not sure that it knows all live entries.",
+        ),
+        row(
+            Full,
+            "registry_full",
+            Deferral,
+            507,
+            None,
+            "The registry has used its share of memory or disk.",
+        ),
         row(Malformed, "malformed", Rejection, 400, None, "The request is malformed."),
-        row(Unauthorized, "unauthorized", Rejection, 401, None, "This server requires a valid token."),
+        row(
+            Unauthorized,
+            "unauthorized",
+            Rejection,
+            401,
+            None,
+            "This server requires a valid token.",
+        ),
         row(Forbidden, "forbidden", Rejection, 403, None, "Your credential does not allow this."),
         row(
             ForeignOrigin,
@@ -168,22 +255,92 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "Web pages from that origin may not call this server.",
         ),
-        row(UnknownHost, "unknown_host", Rejection, 403, None, "This server does not answer to that host name."),
+        row(
+            UnknownHost,
+            "unknown_host",
+            Rejection,
+            403,
+            None,
+            "This server does not answer to that host name.",
+        ),
         // A deferral, because another of the client's endpoints may be in the expected cluster.
-        row(WrongCluster, "wrong_cluster", Deferral, 421, None, "This server belongs to another cluster."),
+        row(
+            WrongCluster,
+            "wrong_cluster",
+            Deferral,
+            421,
+            None,
+            "This server belongs to another cluster.",
+        ),
         row(NoSuchRoute, "no_such_route", Rejection, 404, None, "There is no such path."),
-        row(MethodNotAllowed, "method_not_allowed", Rejection, 405, None, "The path does not support this method."),
+        row(
+            MethodNotAllowed,
+            "method_not_allowed",
+            Rejection,
+            405,
+            None,
+            "The path does not support this method.",
+        ),
         row(BodyLate, "body_late", Deferral, 408, None, "The request body did not arrive in time."),
         row(TooLarge, "too_large", Rejection, 413, None, "The request body is too large."),
-        row(WrongShape, "wrong_shape", Rejection, 422, None, "The body is JSON, but not what this path expects."),
-        row(Overloaded, "overloaded", Failure, 429, Some(504), "This node has too many requests in progress."),
-        row(NoLeader, "no_leader", Failure, 503, Some(504), "No leader is known, or it cannot be reached."),
-        row(NoQuorum, "no_quorum", Failure, 503, Some(504), "This node cannot reach a majority of the cluster."),
-        row(Starting, "starting", Failure, 503, Some(504), "This node is starting and does not serve yet."),
-        row(Behind, "behind", Failure, 503, Some(504), "This node has not applied that revision yet."),
+        row(
+            WrongShape,
+            "wrong_shape",
+            Rejection,
+            422,
+            None,
+            "The body is JSON, but not what this path expects.",
+        ),
+        row(
+            Overloaded,
+            "overloaded",
+            Failure,
+            429,
+            Some(504),
+            "This node has too many requests in progress.",
+        ),
+        row(
+            NoLeader,
+            "no_leader",
+            Failure,
+            503,
+            Some(504),
+            "No leader is known, or it cannot be reached.",
+        ),
+        row(
+            NoQuorum,
+            "no_quorum",
+            Failure,
+            503,
+            Some(504),
+            "This node cannot reach a majority of the cluster.",
+        ),
+        row(
+            Starting,
+            "starting",
+            Failure,
+            503,
+            Some(504),
+            "This node is starting and does not serve yet.",
+        ),
+        row(
+            Behind,
+            "behind",
+            Failure,
+            503,
+            Some(504),
+            "This node has not applied that revision yet.",
+        ),
         row(NotLeader, "not_leader", Failure, 503, Some(504), "Another node is the leader."),
         row(Timeout, "timeout", Failure, 503, Some(504), "Timed out before the result was known."),
-        row(Internal, "internal", Failure, 500, Some(500), "Internal error: a bug, or a node that is failing."),
+        row(
+            Internal,
+            "internal",
+            Failure,
+            500,
+            Some(500),
+            "Internal error: a bug, or a node that is failing.",
+        ),
     ]
 };
 
@@ -263,7 +420,10 @@ pub fn refusal_code(refusal: &Refusal) -> Code {
 }
 
 /// Returns the refusal that a code stands for, if any.
-pub(super) fn code_refusal(code: Code, current: Option<Entry>) -> Result<Option<Refusal>, DecodeError> {
+pub(super) fn code_refusal(
+    code: Code,
+    current: Option<Entry>,
+) -> Result<Option<Refusal>, DecodeError> {
     Ok(Some(match code {
         Code::NameTaken => Refusal::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
         Code::NotFound => Refusal::NotFound,
@@ -317,7 +477,8 @@ pub fn outcome_status(outcome: &Outcome) -> u16 {
 
 /// Returns the table of codes as text, with one line for each code.
 pub fn format_code_table() -> String {
-    let mut text = String::from("code                 status  if unknown  sending it again    meaning\n");
+    let mut text =
+        String::from("code                 status  if unknown  sending it again    meaning\n");
     for row in CODE_TABLE {
         let unknown = match row.unknown {
             Some(status) => status.to_string(),
@@ -328,8 +489,12 @@ pub fn format_code_table() -> String {
             CodeKind::Deferral => "safe",
             CodeKind::Failure => "safe / if safe",
         };
-        writeln!(text, "{:<20} {:<7} {:<11} {:<19} {}", row.text, row.status, unknown, again, row.title)
-            .expect("writing to a String cannot fail");
+        writeln!(
+            text,
+            "{:<20} {:<7} {:<11} {:<19} {}",
+            row.text, row.status, unknown, again, row.title
+        )
+        .expect("writing to a String cannot fail");
     }
     text
 }
@@ -357,11 +522,17 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_not_in_the_table_is_unknown() {
-        assert_eq!(Code::NoLeader.certainty(503, Some(Certainty::NotApplied)), Certainty::NotApplied);
+        assert_eq!(
+            Code::NoLeader.certainty(503, Some(Certainty::NotApplied)),
+            Certainty::NotApplied
+        );
         assert_eq!(Code::NoLeader.certainty(502, Some(Certainty::NotApplied)), Certainty::Unknown);
         assert_eq!(Code::NoLeader.certainty(503, None), Certainty::Unknown);
         assert_eq!(Code::Timeout.certainty(504, Some(Certainty::NotApplied)), Certainty::Unknown);
-        assert_eq!(Code::Internal.certainty(500, Some(Certainty::NotApplied)), Certainty::NotApplied);
+        assert_eq!(
+            Code::Internal.certainty(500, Some(Certainty::NotApplied)),
+            Certainty::NotApplied
+        );
         assert_eq!(Code::Internal.certainty(500, None), Certainty::Unknown);
     }
 }

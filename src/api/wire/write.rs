@@ -1,6 +1,8 @@
 //! Writes answers and requests as JSON, straight from what the model has.
 
-use super::body::{EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody};
+use super::body::{
+    EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody,
+};
 use super::command::{JoinBody, RegisterBody};
 use super::json::{bytes, raw};
 use super::status::{Certainty, Code, refusal_code};
@@ -27,16 +29,25 @@ pub fn names(entries: &[Entry], next: Option<&str>, revision: &Revision) -> Vec<
 }
 
 /// Writes one page of a group's members.
-pub fn members(group: &Group, entries: &[Entry], next: Option<&str>, revision: &Revision) -> Vec<u8> {
+pub fn members(
+    group: &Group,
+    entries: &[Entry],
+    next: Option<&str>,
+    revision: &Revision,
+) -> Vec<u8> {
     let members = entries.iter().map(EntryBody::from).collect();
     let group = group.as_str().into();
-    let page = MembersBody { group, members, next: next.map(Into::into), revision: revision.into() };
+    let page =
+        MembersBody { group, members, next: next.map(Into::into), revision: revision.into() };
     bytes(256 * (1 + entries.len()), &page)
 }
 
 /// Writes one page of groups.
 pub fn groups(groups: &[GroupCount], next: Option<&str>, revision: &Revision) -> Vec<u8> {
-    let counts = groups.iter().map(|of| GroupBody { group: of.group.as_str().into(), count: of.count }).collect();
+    let counts = groups
+        .iter()
+        .map(|of| GroupBody { group: of.group.as_str().into(), count: of.count })
+        .collect();
     let page = GroupsBody { groups: counts, next: next.map(Into::into), revision: revision.into() };
     bytes(64 * (1 + groups.len()), &page)
 }
@@ -44,13 +55,15 @@ pub fn groups(groups: &[GroupCount], next: Option<&str>, revision: &Revision) ->
 /// Writes the request to register a name.
 pub fn register(owner: &Owner, meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
     let lease = lease.map(|id| id.as_str().into());
-    let body = RegisterBody { owner: owner.as_str().into(), meta: Some(raw(meta)), lease, ttl_ms: None };
+    let body =
+        RegisterBody { owner: owner.as_str().into(), meta: Some(raw(meta)), lease, ttl_ms: None };
     bytes(64 + meta.size(), &body)
 }
 
 /// Writes the request to join a group.
 pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
-    let body = JoinBody { meta: Some(raw(meta)), lease: lease.map(|id| id.as_str().into()), ttl_ms: None };
+    let body =
+        JoinBody { meta: Some(raw(meta)), lease: lease.map(|id| id.as_str().into()), ttl_ms: None };
     bytes(64 + meta.size(), &body)
 }
 
@@ -93,14 +106,20 @@ impl<'a> Problem<'a> {
         let code = refusal_code(refusal);
         let current = match refusal {
             Refusal::NameTaken { current } | Refusal::NameExists { current } => Some(current),
-            Refusal::TokenStale { current } | Refusal::RevisionStale { current } => current.as_ref(),
+            Refusal::TokenStale { current } | Refusal::RevisionStale { current } => {
+                current.as_ref()
+            }
             Refusal::NotFound
             | Refusal::LeaseUnknown
             | Refusal::LeaseExpired
             | Refusal::LeaseTaken
             | Refusal::LeaseForeign => None,
         };
-        Self { current, retryable: code.retryable(Certainty::NotApplied, false), ..Self::of(code, outcome) }
+        Self {
+            current,
+            retryable: code.retryable(Certainty::NotApplied, false),
+            ..Self::of(code, outcome)
+        }
     }
 
     /// Returns the same problem as a registry of this mode means it.

@@ -148,7 +148,12 @@ impl<'a> EdnReader<'a> {
         loop {
             self.skip_space(depth + 1)?;
             match self.peek() {
-                None => return Err(EdnError { at: start, message: "a bracket is opened and never closed".to_owned() }),
+                None => {
+                    return Err(EdnError {
+                        at: start,
+                        message: "a bracket is opened and never closed".to_owned(),
+                    });
+                }
                 Some(byte) if byte == end => {
                     self.at += 1;
                     return Ok(elements);
@@ -162,7 +167,10 @@ impl<'a> EdnReader<'a> {
         let start = self.at;
         let elements = self.until(b'}', depth)?;
         if elements.len() % 2 != 0 {
-            return Err(EdnError { at: start, message: "a map has a key without a value".to_owned() });
+            return Err(EdnError {
+                at: start,
+                message: "a map has a key without a value".to_owned(),
+            });
         }
         let mut entries = Vec::with_capacity(elements.len() / 2);
         let mut elements = elements.into_iter();
@@ -213,13 +221,22 @@ impl<'a> EdnReader<'a> {
         let mut escaped = false;
         loop {
             match bytes.get(self.at) {
-                None => return Err(EdnError { at: start, message: "a string is opened and never closed".to_owned() }),
+                None => {
+                    return Err(EdnError {
+                        at: start,
+                        message: "a string is opened and never closed".to_owned(),
+                    });
+                }
                 Some(b'"') => break,
                 Some(b'\\') => {
                     escaped = true;
                     self.at += 1;
                     // The escaped character may be longer than a byte.
-                    self.at += self.text.get(self.at..).and_then(|rest| rest.chars().next()).map_or(0, char::len_utf8);
+                    self.at += self
+                        .text
+                        .get(self.at..)
+                        .and_then(|rest| rest.chars().next())
+                        .map_or(0, char::len_utf8);
                 }
                 Some(_) => self.at += 1,
             }
@@ -237,7 +254,8 @@ impl<'a> EdnReader<'a> {
             .enumerate()
             .find(|&(count, (_, char))| {
                 count >= least
-                    && (char.is_whitespace() || matches!(char, ',' | '"' | ';' | '(' | ')' | '[' | ']' | '{' | '}'))
+                    && (char.is_whitespace()
+                        || matches!(char, ',' | '"' | ';' | '(' | ')' | '[' | ']' | '{' | '}'))
             })
             .map_or(rest.len(), |(_, (index, _))| index);
         self.at += end;
@@ -262,7 +280,12 @@ impl<'a> EdnReader<'a> {
             "nil" => Edn::Nil,
             "true" => Edn::Bool(true),
             "false" => Edn::Bool(false),
-            "" => return Err(EdnError { at: start, message: "a character that begins no element".to_owned() }),
+            "" => {
+                return Err(EdnError {
+                    at: start,
+                    message: "a character that begins no element".to_owned(),
+                });
+            }
             symbol => Edn::Symbol(symbol),
         })
     }
@@ -310,7 +333,9 @@ impl<'a> Edn<'a> {
                 word.contains(char::REPLACEMENT_CHARACTER)
             }
             Edn::Sequence(elements) | Edn::Set(elements) => elements.iter().any(Edn::is_opaque),
-            Edn::Map(entries) => entries.iter().any(|(key, value)| key.is_opaque() || value.is_opaque()),
+            Edn::Map(entries) => {
+                entries.iter().any(|(key, value)| key.is_opaque() || value.is_opaque())
+            }
             Edn::Tagged(_, element) => element.is_opaque(),
         }
     }
@@ -318,7 +343,10 @@ impl<'a> Edn<'a> {
     /// Returns the value of a keyword, if this is a map that has it.
     pub fn get(&self, keyword: &str) -> Option<&Edn<'a>> {
         match self {
-            Edn::Map(entries) => entries.iter().find(|(key, _)| *key == Edn::Keyword(keyword)).map(|(_, value)| value),
+            Edn::Map(entries) => entries
+                .iter()
+                .find(|(key, _)| *key == Edn::Keyword(keyword))
+                .map(|(_, value)| value),
             _ => None,
         }
     }
@@ -347,9 +375,15 @@ impl fmt::Display for Edn<'_> {
                 }
                 f.write_str("]")
             }
-            Edn::Set(elements) => write!(f, "#{{{}}}", sorted(elements.iter().map(Edn::to_string), " ")),
+            Edn::Set(elements) => {
+                write!(f, "#{{{}}}", sorted(elements.iter().map(Edn::to_string), " "))
+            }
             Edn::Map(entries) => {
-                write!(f, "{{{}}}", sorted(entries.iter().map(|(key, value)| format!("{key} {value}")), ", "))
+                write!(
+                    f,
+                    "{{{}}}",
+                    sorted(entries.iter().map(|(key, value)| format!("{key} {value}")), ", ")
+                )
             }
             Edn::Tagged(tag, element) => write!(f, "#{tag} {element}"),
         }

@@ -33,7 +33,10 @@ pub fn registers(calls: &[NameCall]) -> BTreeMap<String, Vec<RegisterCall>> {
 }
 
 /// Returns the registers that stand for names, together with those of `lin-kv`.
-pub fn all_registers(names: &[NameCall], plain: &[KeyedRegisterCall]) -> BTreeMap<String, Vec<RegisterCall>> {
+pub fn all_registers(
+    names: &[NameCall],
+    plain: &[KeyedRegisterCall],
+) -> BTreeMap<String, Vec<RegisterCall>> {
     let mut all = registers(names);
     for KeyedRegisterCall { key, call } in plain {
         all.entry(key.clone()).or_default().push(call.clone());
@@ -100,8 +103,14 @@ fn write_edn(calls: &[RegisterCall], key: Option<&str>) -> String {
     let mut text = String::new();
     for LogLine { call, kind } in log_lines(calls) {
         let value_text = value(call, kind == "ok");
-        let value_text = key.map_or_else(|| value_text.clone(), |key| format!("[{key} {value_text}]"));
-        let _ = writeln!(text, "{{:process {}, :type :{kind}, :f :{}, :value {value_text}}}", call.process, f(call));
+        let value_text =
+            key.map_or_else(|| value_text.clone(), |key| format!("[{key} {value_text}]"));
+        let _ = writeln!(
+            text,
+            "{{:process {}, :type :{kind}, :f :{}, :value {value_text}}}",
+            call.process,
+            f(call)
+        );
     }
     text
 }
@@ -207,7 +216,8 @@ impl<'a> GrantNumbers<'a> {
             }
         }
         for (owner, token) in &mut numbers.open {
-            let known = shown.get(owner).into_iter().flatten().filter(|(text, _)| !granted.contains(*text));
+            let known =
+                shown.get(owner).into_iter().flatten().filter(|(text, _)| !granted.contains(*text));
             match known.map(|(_, token)| *token).collect::<Vec<_>>()[..] {
                 [] => {}
                 [one] => *token = Some(one),
@@ -238,7 +248,8 @@ impl<'a> GrantNumbers<'a> {
 
     /// Returns the end of the owner's grant, or none if there never was one.
     fn lease_end(&self, owner: &'a Arc<str>) -> Option<RegisterOp> {
-        let of_owner = |((holder, _), number): (&(&str, _), &i64)| (*holder == &**owner).then_some(*number);
+        let of_owner =
+            |((holder, _), number): (&(&str, _), &i64)| (*holder == &**owner).then_some(*number);
         match self.numbers.iter().filter_map(of_owner).collect::<Vec<_>>()[..] {
             [] => None,
             [number] => Some(RegisterOp::Cas(Value::Int(number), Value::Int(NOBODY))),
@@ -248,14 +259,21 @@ impl<'a> GrantNumbers<'a> {
     }
 
     /// Returns the register's operation for a call, or none if there is none.
-    fn register_op(&self, op: &'a NameOp, ret: Option<&'a NameRet>) -> Option<(RegisterOp, Option<RegisterRet>)> {
+    fn register_op(
+        &self,
+        op: &'a NameOp,
+        ret: Option<&'a NameRet>,
+    ) -> Option<(RegisterOp, Option<RegisterRet>)> {
         let nobody = || Value::Int(NOBODY);
         let read = |value| (RegisterOp::Read, Some(RegisterRet::Read(value)));
         let done = |op| (op, Some(RegisterRet::Done));
         let ends = |token: &'a Option<TokenValue>| {
-            let owner = token.as_ref().and_then(|token| Some((*self.owners.get(&text(token))?, token)));
+            let owner =
+                token.as_ref().and_then(|token| Some((*self.owners.get(&text(token))?, token)));
             match owner {
-                Some((owner, token)) => RegisterOp::Cas(self.number((owner, Some(token))), nobody()),
+                Some((owner, token)) => {
+                    RegisterOp::Cas(self.number((owner, Some(token))), nobody())
+                }
                 // The owner is unknown.
                 None => RegisterOp::Write(nobody()),
             }
@@ -267,11 +285,19 @@ impl<'a> GrantNumbers<'a> {
             (NameOp::Register { owner }, None) => {
                 (RegisterOp::Cas(nobody(), self.number((owner, self.open[&**owner]))), None)
             }
-            (NameOp::Register { owner }, Some(NameRet::Held { token })) => read(self.number((owner, token.as_ref()))),
+            (NameOp::Register { owner }, Some(NameRet::Held { token })) => {
+                read(self.number((owner, token.as_ref())))
+            }
             (NameOp::Unregister { token }, Some(NameRet::EndedNow)) => done(ends(token)),
-            (NameOp::Unregister { token: Some(token) }, Some(NameRet::EndedBefore | NameRet::NeverIssued)) => {
+            (
+                NameOp::Unregister { token: Some(token) },
+                Some(NameRet::EndedBefore | NameRet::NeverIssued),
+            ) => {
                 // If a number stands for several grants, another one may be the present one.
-                let owner = self.owners.get(&text(token)).filter(|owner| !self.ambiguous.contains(owner.as_ref()))?;
+                let owner = self
+                    .owners
+                    .get(&text(token))
+                    .filter(|owner| !self.ambiguous.contains(owner.as_ref()))?;
                 let number = self.number((owner, Some(token)));
                 (RegisterOp::Cas(number, nobody()), Some(RegisterRet::Mismatch))
             }
@@ -284,7 +310,9 @@ impl<'a> GrantNumbers<'a> {
             }
             (NameOp::Whereis, _)
             | (_, Some(NameRet::Granted { .. } | NameRet::Held { .. } | NameRet::EndedNow))
-            | (_, Some(NameRet::EndedBefore | NameRet::NeverIssued | NameRet::LeaseOver)) => return None,
+            | (_, Some(NameRet::EndedBefore | NameRet::NeverIssued | NameRet::LeaseOver)) => {
+                return None;
+            }
         })
     }
 }
@@ -292,10 +320,15 @@ impl<'a> GrantNumbers<'a> {
 /// Returns the owners that a call's result shows.
 fn holders(call: &Call<NameOp, NameRet>) -> Vec<Holder<'_>> {
     match (&call.op, &call.result) {
-        (NameOp::Register { owner }, Some(NameRet::Granted { token } | NameRet::Held { token })) => {
+        (
+            NameOp::Register { owner },
+            Some(NameRet::Granted { token } | NameRet::Held { token }),
+        ) => {
             vec![(owner, token.as_ref())]
         }
-        (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => vec![(owner, token.as_ref())],
+        (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => {
+            vec![(owner, token.as_ref())]
+        }
         (_, _) => Vec::new(),
     }
 }

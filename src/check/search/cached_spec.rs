@@ -103,7 +103,9 @@ impl<'p, 'a, S: Spec> CachedSpec<'p, 'a, S> {
         match next {
             Next::Nowhere => None,
             Next::One(state) => (choice == 0).then_some(state),
-            Next::Many { start, end } => (start + choice < end).then(|| self.many[(start + choice) as usize]),
+            Next::Many { start, end } => {
+                (start + choice < end).then(|| self.many[(start + choice) as usize])
+            }
         }
     }
 }

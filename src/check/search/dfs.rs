@@ -101,7 +101,9 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
             if let Some(why) = counter.step() {
                 return SearchOutcome::Stopped(why);
             }
-            if self.seen.len() > MEMO_LEN_MAX || self.spec_cache.bytes() + self.sets.bytes() > REMEMBERED_BYTES_MAX {
+            if self.seen.len() > MEMO_LEN_MAX
+                || self.spec_cache.bytes() + self.sets.bytes() > REMEMBERED_BYTES_MAX
+            {
                 return SearchOutcome::Stopped(OUT_OF_MEMORY);
             }
             self.skip_explained();
@@ -111,8 +113,10 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
                 return SearchOutcome::Explained;
             }
             let key = self.at.hash ^ zobrist_key(u64::from(self.at.state) * 2 + 1);
-            let fresh = self.seen.insert(&self.sets, [key as u64, (key >> 64) as u64], self.at.open);
-            let mut cursor = fresh.then(|| Cursor::Returned(self.after[self.history.calls.len()], 0));
+            let fresh =
+                self.seen.insert(&self.sets, [key as u64, (key >> 64) as u64], self.at.open);
+            let mut cursor =
+                fresh.then(|| Cursor::Returned(self.after[self.history.calls.len()], 0));
             loop {
                 if let Some(cursor) = cursor
                     && self.take_next(cursor, counter)
@@ -126,7 +130,9 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
                             self.at.state = state;
                             break;
                         }
-                        None => return SearchOutcome::Unexplained(self.history.returns[self.furthest]),
+                        None => {
+                            return SearchOutcome::Unexplained(self.history.returns[self.furthest]);
+                        }
                     },
                 }
             }
@@ -135,11 +141,19 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
 
     /// Returns the time of the earliest unexplained return, by which a call must be invoked.
     fn limit(&self) -> u64 {
-        self.history.returns.get(self.at.explained).map_or(u64::MAX, |&call| self.history.call(call).complete)
+        self.history
+            .returns
+            .get(self.at.explained)
+            .map_or(u64::MAX, |&call| self.history.call(call).complete)
     }
 
     fn skip_explained(&mut self) {
-        while self.history.returns.get(self.at.explained).is_some_and(|&call| self.taken[call as usize]) {
+        while self
+            .history
+            .returns
+            .get(self.at.explained)
+            .is_some_and(|&call| self.taken[call as usize])
+        {
             self.at.explained += 1;
         }
     }
@@ -153,7 +167,8 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
         while call != end && self.history.call(call).invoke <= limit {
             let next = self.after[call as usize];
             let prepared = self.history.call(call);
-            if prepared.read && self.spec_cache.step(self.at.state, prepared.class) != Next::Nowhere {
+            if prepared.read && self.spec_cache.step(self.at.state, prepared.class) != Next::Nowhere
+            {
                 self.take_returned(call, self.at.state, None);
                 self.skip_explained();
                 limit = self.limit();
@@ -244,8 +259,11 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
             }
             match choice {
                 Some(choice) if open => {
-                    let position =
-                        self.history.opens.binary_search(&call).expect("an open call is among the open calls");
+                    let position = self
+                        .history
+                        .opens
+                        .binary_search(&call)
+                        .expect("an open call is among the open calls");
                     return Some(Cursor::Open(position as u32, choice + 1));
                 }
                 Some(choice) => return Some(Cursor::Returned(call, choice + 1)),

@@ -78,10 +78,17 @@ pub(super) struct Frontier<'p, 'a, S: Spec> {
 }
 
 impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
-    pub fn new(spec: &'p S, history: &'p ObjectHistory<'a, S>, initial: Vec<S::State>, ghosts: &'p [u32]) -> Self {
+    pub fn new(
+        spec: &'p S,
+        history: &'p ObjectHistory<'a, S>,
+        initial: Vec<S::State>,
+        ghosts: &'p [u32],
+    ) -> Self {
         let mut spec_cache = CachedSpec::new(spec, history);
-        let configurations =
-            initial.into_iter().map(|state| (Key { taken: 0, state: spec_cache.number(state) }, EMPTY)).collect();
+        let configurations = initial
+            .into_iter()
+            .map(|state| (Key { taken: 0, state: spec_cache.number(state) }, EMPTY))
+            .collect();
         Self {
             history,
             spec_cache,
@@ -119,8 +126,9 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
                 }
                 invoked += 1;
             }
-            let slot =
-                (0..SLOT_COUNT).find(|&slot| self.slots[slot].call == call).expect("a returning call is pending");
+            let slot = (0..SLOT_COUNT)
+                .find(|&slot| self.slots[slot].call == call)
+                .expect("a returning call is pending");
             if let Some(why) = self.explain(1 << slot, counter) {
                 self.steps = counter.steps;
                 return SearchOutcome::Stopped(why);
@@ -145,7 +153,10 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         let states = self.spec_cache.states();
         Some(Unexplained {
             steps: self.steps,
-            states_before: numbers.into_iter().map(|number| states[number as usize].clone()).collect(),
+            states_before: numbers
+                .into_iter()
+                .map(|number| states[number as usize].clone())
+                .collect(),
             all_states: states.to_vec(),
         })
     }
@@ -158,7 +169,9 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         let prepared = self.history.call(call);
         let before = match prepared.before {
             NONE => NONE,
-            twin => (0..SLOT_COUNT as u32).find(|&slot| self.slots[slot as usize].call == twin).unwrap_or(NONE),
+            twin => (0..SLOT_COUNT as u32)
+                .find(|&slot| self.slots[slot as usize].call == twin)
+                .unwrap_or(NONE),
         };
         self.slots[slot] = Slot { call, class: prepared.class, before };
         self.pending |= 1 << slot;
@@ -251,7 +264,8 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             }
             let OpenClass { class, positions } = &self.opens[at];
             let class = *class;
-            let position = positions.iter().copied().find(|&position| !self.sets.contains(open, position));
+            let position =
+                positions.iter().copied().find(|&position| !self.sets.contains(open, position));
             if let Some(position) = position
                 && self.spec_cache.step(key.state, class) != Next::Nowhere
             {

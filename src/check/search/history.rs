@@ -64,7 +64,14 @@ impl<'a, S: Spec> ObjectHistory<'a, S> {
             if read && complete == u64::MAX {
                 continue;
             }
-            calls.push(PreparedCall { class, invoke: call.invoke, complete, read, before: NONE, index: index as u32 });
+            calls.push(PreparedCall {
+                class,
+                invoke: call.invoke,
+                complete,
+                read,
+                before: NONE,
+                index: index as u32,
+            });
         }
         calls.sort_by_key(|call| (call.invoke, call.complete, call.index));
         link_twins(&mut calls, classes.len());

@@ -68,7 +68,11 @@ pub(super) fn explain<S: Spec>(
     let states = known.as_ref().map_or(&[][..], |known| &known.states_before);
     Explanation {
         culprit,
-        states_before: states.iter().take(STATES_SHOWN_MAX).map(|state| format!("{state:?}")).collect(),
+        states_before: states
+            .iter()
+            .take(STATES_SHOWN_MAX)
+            .map(|state| format!("{state:?}"))
+            .collect(),
         states_complete: states.len() <= STATES_SHOWN_MAX,
         calls,
         from_any_state,
@@ -76,7 +80,10 @@ pub(super) fn explain<S: Spec>(
 }
 
 /// Returns the first unexplained return and the search's end, or none if the search took too long.
-fn first_event<S: Spec>(spec: &S, history: &ObjectHistory<'_, S>) -> Option<(u32, Unexplained<S::State>)> {
+fn first_event<S: Spec>(
+    spec: &S,
+    history: &ObjectHistory<'_, S>,
+) -> Option<(u32, Unexplained<S::State>)> {
     let mut frontier = Frontier::new(spec, history, spec.initial_states(), &[]);
     match frontier.run(&mut StepCounter::new(Budget::steps(STATES_STEPS_MAX), None)) {
         SearchOutcome::Unexplained(call) => frontier.unexplained().map(|known| (call, known)),
@@ -96,8 +103,9 @@ impl<S: Spec> Search<'_, '_, S> {
     fn run(&mut self) -> (Vec<u32>, bool) {
         let end = self.history.call(self.culprit).complete;
         // In the order of their invocations.
-        let whole: Vec<u32> =
-            (0..self.history.calls.len() as u32).filter(|&call| self.history.call(call).complete <= end).collect();
+        let whole: Vec<u32> = (0..self.history.calls.len() as u32)
+            .filter(|&call| self.history.call(call).complete <= end)
+            .collect();
         let (mut kept, from) = self.window(&whole);
         let mut piece = kept.len().div_ceil(2);
         while piece > 0 && self.steps_left > 0 {
@@ -106,7 +114,9 @@ impl<S: Spec> Search<'_, '_, S> {
                 let start = at;
                 let stop = (at + piece).min(kept.len());
                 let fewer: Vec<u32> = (0..kept.len())
-                    .filter(|position| !(start..stop).contains(position) || kept[*position] == self.culprit)
+                    .filter(|position| {
+                        !(start..stop).contains(position) || kept[*position] == self.culprit
+                    })
                     .map(|position| kept[position])
                     .collect();
                 if fewer.len() < kept.len() && self.contradicts(&fewer, from) {
@@ -127,7 +137,11 @@ impl<S: Spec> Search<'_, '_, S> {
         let mut size = 1;
         while self.known.is_some() && size < position && self.steps_left > 0 {
             let from = self.history.call(whole[position + 1 - size]).invoke;
-            let kept: Vec<u32> = whole.iter().copied().filter(|&call| self.history.call(call).invoke >= from).collect();
+            let kept: Vec<u32> = whole
+                .iter()
+                .copied()
+                .filter(|&call| self.history.call(call).invoke >= from)
+                .collect();
             if self.contradicts(&kept, Some(from)) {
                 return (kept, Some(from));
             }
@@ -143,7 +157,11 @@ impl<S: Spec> Search<'_, '_, S> {
         let mut ghosts = Vec::new();
         for (call, prepared) in self.history.calls.iter().enumerate() {
             let PreparedCall { invoke, complete, read, class, .. } = *prepared;
-            if !read && invoke <= end && complete >= start && kept.binary_search(&(call as u32)).is_err() {
+            if !read
+                && invoke <= end
+                && complete >= start
+                && kept.binary_search(&(call as u32)).is_err()
+            {
                 ghosts.push(class);
             }
         }
@@ -154,12 +172,14 @@ impl<S: Spec> Search<'_, '_, S> {
             (Some(_), Some(known)) => known.all_states.clone(),
             (None, _) | (_, None) => self.spec.initial_states(),
         };
-        let most =
-            TEST_STEPS_LEAST + TEST_STEPS_PER_CALL * kept.len() as u64 + TEST_STEPS_PER_STATE * initial.len() as u64;
+        let most = TEST_STEPS_LEAST
+            + TEST_STEPS_PER_CALL * kept.len() as u64
+            + TEST_STEPS_PER_STATE * initial.len() as u64;
         let mut counter = StepCounter::new(Budget::steps(most.min(self.steps_left)), None);
         let found = Frontier::new(self.spec, &part, initial, &ghosts).run(&mut counter);
         // Preparing a test costs time as well.
-        self.steps_left = self.steps_left.saturating_sub(counter.steps + 1 + self.history.calls.len() as u64 / 2);
+        self.steps_left =
+            self.steps_left.saturating_sub(counter.steps + 1 + self.history.calls.len() as u64 / 2);
         matches!(found, SearchOutcome::Unexplained(_))
     }
 }

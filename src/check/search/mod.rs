@@ -103,7 +103,12 @@ pub fn check<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], budget: &Budget) 
 }
 
 /// Checks like [`check`], with engines of the caller's choice. Tests compare the engines.
-pub fn check_with<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], budget: &Budget, engines: Engines) -> CheckResult {
+pub fn check_with<S: Spec>(
+    spec: &S,
+    calls: &[Call<S::Op, S::Ret>],
+    budget: &Budget,
+    engines: Engines,
+) -> CheckResult {
     if calls.is_empty() {
         return CheckResult::Unknown("there are no calls to check".to_owned());
     }
@@ -115,7 +120,12 @@ pub fn check_with<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], budget: &Bud
 ///
 /// `split` returns the key and call of an item. `spec` receives a key with its calls, and returns
 /// the model of that object. The earliest violation is returned.
-pub fn check_keys<'h, T, K, S, F, M>(history: &'h [T], split: F, spec: M, budget: &Budget) -> CheckResult
+pub fn check_keys<'h, T, K, S, F, M>(
+    history: &'h [T],
+    split: F,
+    spec: M,
+    budget: &Budget,
+) -> CheckResult
 where
     T: Sync,
     K: Ord + fmt::Display + Sync,
@@ -147,7 +157,9 @@ where
                     violation.calls.iter_mut().for_each(|call| *call = indexes[*call]);
                     CheckResult::NotLinearizable(violation)
                 }
-                CheckResult::Unknown(why) if parts.len() > 1 => CheckResult::Unknown(format!("{key}: {why}")),
+                CheckResult::Unknown(why) if parts.len() > 1 => {
+                    CheckResult::Unknown(format!("{key}: {why}"))
+                }
                 result @ (CheckResult::Linearizable | CheckResult::Unknown(_)) => result,
             }
         })
@@ -167,16 +179,21 @@ pub fn worst(verdicts: impl IntoIterator<Item = CheckResult>) -> CheckResult {
             (CheckResult::NotLinearizable(a), CheckResult::NotLinearizable(b)) => {
                 CheckResult::NotLinearizable(if b.at < a.at { b } else { a })
             }
-            (CheckResult::NotLinearizable(a), CheckResult::Linearizable | CheckResult::Unknown(_)) => {
-                CheckResult::NotLinearizable(a)
-            }
-            (CheckResult::Linearizable | CheckResult::Unknown(_), CheckResult::NotLinearizable(b)) => {
-                CheckResult::NotLinearizable(b)
-            }
+            (
+                CheckResult::NotLinearizable(a),
+                CheckResult::Linearizable | CheckResult::Unknown(_),
+            ) => CheckResult::NotLinearizable(a),
+            (
+                CheckResult::Linearizable | CheckResult::Unknown(_),
+                CheckResult::NotLinearizable(b),
+            ) => CheckResult::NotLinearizable(b),
             (CheckResult::Unknown(why), CheckResult::Linearizable | CheckResult::Unknown(_)) => {
                 CheckResult::Unknown(why)
             }
-            (CheckResult::Linearizable, verdict @ (CheckResult::Linearizable | CheckResult::Unknown(_))) => verdict,
+            (
+                CheckResult::Linearizable,
+                verdict @ (CheckResult::Linearizable | CheckResult::Unknown(_)),
+            ) => verdict,
         };
     }
     worst

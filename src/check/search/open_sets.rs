@@ -22,7 +22,11 @@ impl OpenSets {
     /// Creates a store for sets of elements below `universe`.
     pub fn new(universe: usize) -> Self {
         let empty: Box<[u64]> = vec![0; universe.div_ceil(64)].into();
-        Self { sets: vec![empty.clone()], number_of: HashMap::from_iter([(empty, EMPTY)]), with: HashMap::default() }
+        Self {
+            sets: vec![empty.clone()],
+            number_of: HashMap::from_iter([(empty, EMPTY)]),
+            with: HashMap::default(),
+        }
     }
 
     /// Estimates the memory of the sets so far. Each has a bit for every open call, twice.
@@ -57,7 +61,10 @@ impl OpenSets {
     pub fn is_subset(&self, small: OpenSet, large: OpenSet) -> bool {
         small == large
             || small == EMPTY
-            || self.sets[small as usize].iter().zip(&self.sets[large as usize]).all(|(s, l)| s & !l == 0)
+            || self.sets[small as usize]
+                .iter()
+                .zip(&self.sets[large as usize])
+                .all(|(s, l)| s & !l == 0)
     }
 }
 

@@ -47,7 +47,8 @@ pub(super) fn check_object<S: Spec>(
         Engines::DepthFirst => Dfs::new(spec, &history).run(&mut counter),
         Engines::Frontier => frontier.run(&mut counter),
         Engines::Race => {
-            let head_start = HEAD_START_STEPS + HEAD_START_STEPS_PER_CALL * history.calls.len() as u64;
+            let head_start =
+                HEAD_START_STEPS + HEAD_START_STEPS_PER_CALL * history.calls.len() as u64;
             let head_start = Budget { steps: budget.steps.min(head_start), ..*budget };
             let mut dfs = Dfs::new(spec, &history);
             match dfs.run(&mut StepCounter::new(head_start, None)) {
@@ -69,14 +70,22 @@ pub(super) fn check_object<S: Spec>(
 /// Returns the reason if the engines would misread the times of a call.
 fn invalid_times<O: Debug, R>(call: &Call<O, R>) -> Option<String> {
     let problem = match call.complete? {
-        u64::MAX => "returns at u64::MAX, which is reserved. Use Call::unknown if it never returned",
-        complete if complete < call.invoke => "returns before it is invoked. Use one monotonic clock",
+        u64::MAX => {
+            "returns at u64::MAX, which is reserved. Use Call::unknown if it never returned"
+        }
+        complete if complete < call.invoke => {
+            "returns before it is invoked. Use one monotonic clock"
+        }
         _ => return None,
     };
     Some(format!("{:?} of process {} at time {} {problem}", call.op, call.process, call.invoke))
 }
 
-fn race<S: Spec>(dfs: &mut Dfs<'_, '_, S>, frontier: &mut Frontier<'_, '_, S>, budget: &Budget) -> SearchOutcome {
+fn race<S: Spec>(
+    dfs: &mut Dfs<'_, '_, S>,
+    frontier: &mut Frontier<'_, '_, S>,
+    budget: &Budget,
+) -> SearchOutcome {
     let done = AtomicBool::new(false);
     let decided = |found: &SearchOutcome| {
         if !matches!(found, SearchOutcome::Stopped(_)) {
@@ -116,7 +125,9 @@ fn describe<S: Spec>(
     let states = match &explanation.states_before[..] {
         [] => "no order of the calls explains it".to_owned(),
         [state] => format!("the state can only have been {state}"),
-        states if explanation.states_complete => format!("the state can only have been one of {}", states.join(", ")),
+        states if explanation.states_complete => {
+            format!("the state can only have been one of {}", states.join(", "))
+        }
         states => format!("no possible state explains it, among them {}", states.join(", ")),
     };
     Counterexample {

@@ -84,7 +84,9 @@ impl GroupSpec {
         let mut lists = BTreeSet::new();
         for call in calls {
             match (&call.op, &call.result) {
-                (GroupOp::Join { member }, Some(GroupRet::Joined { token })) => tokens.record(member, token.as_ref()),
+                (GroupOp::Join { member }, Some(GroupRet::Joined { token })) => {
+                    tokens.record(member, token.as_ref())
+                }
                 (GroupOp::Join { member }, None) => tokens.record(member, None),
                 (_, Some(GroupRet::Members { revision: Some(revision), .. })) => {
                     lists.insert(*revision);
@@ -178,7 +180,12 @@ impl GroupSpec {
         in_order.then_some(revision)
     }
 
-    fn join(&self, state: &GroupState, member: &Arc<str>, token: Option<&TokenValue>) -> Option<GroupState> {
+    fn join(
+        &self,
+        state: &GroupState,
+        member: &Arc<str>,
+        token: Option<&TokenValue>,
+    ) -> Option<GroupState> {
         if state.members.contains_key(member) {
             return None;
         }
@@ -186,15 +193,26 @@ impl GroupSpec {
     }
 
     /// Returns the state after a result showed this token for a member.
-    fn show_token(&self, state: &GroupState, member: &Arc<str>, token: Option<&TokenValue>) -> Option<GroupState> {
+    fn show_token(
+        &self,
+        state: &GroupState,
+        member: &Arc<str>,
+        token: Option<&TokenValue>,
+    ) -> Option<GroupState> {
         let held = state.members.get(member)?.as_ref();
         // The tokens below this one may belong to other members, so none of them must come first.
-        let floor = if let Some(TokenValue::Number(number)) = token { number.saturating_sub(1) } else { 0 };
+        let floor =
+            if let Some(TokenValue::Number(number)) = token { number.saturating_sub(1) } else { 0 };
         let (known, _) = self.tokens.compare_shown(held, token, floor)?;
         Some(if known.as_ref() == held { state.clone() } else { state.with(member, known) })
     }
 
-    fn leave(&self, state: &GroupState, member: &Arc<str>, token: Option<&TokenValue>) -> Option<GroupState> {
+    fn leave(
+        &self,
+        state: &GroupState,
+        member: &Arc<str>,
+        token: Option<&TokenValue>,
+    ) -> Option<GroupState> {
         Some(self.show_token(state, member, token)?.without(member).at(self.advance(state, None)?))
     }
 
@@ -206,9 +224,15 @@ impl GroupSpec {
 impl GroupSpec {
     fn apply(&self, state: &GroupState, op: &GroupOp, ret: &GroupRet) -> Option<GroupState> {
         match (op, ret) {
-            (GroupOp::Join { member }, GroupRet::Joined { token }) => self.join(state, member, token.as_ref()),
-            (GroupOp::Join { member }, GroupRet::Held { token }) => self.show_token(state, member, token.as_ref()),
-            (GroupOp::Leave { member, token }, GroupRet::EndedNow) => self.leave(state, member, token.as_ref()),
+            (GroupOp::Join { member }, GroupRet::Joined { token }) => {
+                self.join(state, member, token.as_ref())
+            }
+            (GroupOp::Join { member }, GroupRet::Held { token }) => {
+                self.show_token(state, member, token.as_ref())
+            }
+            (GroupOp::Leave { member, token }, GroupRet::EndedNow) => {
+                self.leave(state, member, token.as_ref())
+            }
             (GroupOp::Leave { member, token }, GroupRet::EndedBefore | GroupRet::NeverIssued) => {
                 (!Self::is_held(state, member, token.as_ref())).then(|| state.clone())
             }
@@ -219,12 +243,20 @@ impl GroupSpec {
                 let revision = self.list_at(state, revision.unwrap_or(state.revision))?;
                 state.members.keys().eq(members).then(|| state.clone().at(revision))
             }
-            (GroupOp::LeaseEnds { member }, GroupRet::LeaseOver) => match state.members.contains_key(member) {
-                true => self.leave(state, member, None),
-                false => Some(state.clone()),
-            },
+            (GroupOp::LeaseEnds { member }, GroupRet::LeaseOver) => {
+                match state.members.contains_key(member) {
+                    true => self.leave(state, member, None),
+                    false => Some(state.clone()),
+                }
+            }
             // Results that the operation does not have.
-            (GroupOp::Join { .. } | GroupOp::Leave { .. } | GroupOp::Members | GroupOp::LeaseEnds { .. }, _) => None,
+            (
+                GroupOp::Join { .. }
+                | GroupOp::Leave { .. }
+                | GroupOp::Members
+                | GroupOp::LeaseEnds { .. },
+                _,
+            ) => None,
         }
     }
 }
@@ -238,7 +270,13 @@ impl Spec for GroupSpec {
         vec![GroupState { members: imbl::OrdMap::new(), fingerprint: 0, revision: 0 }]
     }
 
-    fn step(&self, state: &GroupState, op: &GroupOp, ret: Option<&GroupRet>, next: &mut Vec<GroupState>) {
+    fn step(
+        &self,
+        state: &GroupState,
+        op: &GroupOp,
+        ret: Option<&GroupRet>,
+        next: &mut Vec<GroupState>,
+    ) {
         match ret {
             Some(ret) => next.extend(self.apply(state, op, ret)),
             // The end of a lease that nobody needs is left out.
@@ -262,11 +300,15 @@ impl Spec for GroupSpec {
     fn is_read_only(&self, op: &GroupOp, ret: Option<&GroupRet>) -> bool {
         match (op, ret) {
             (GroupOp::Members, Some(GroupRet::Members { revision, .. })) => revision.is_none(),
-            (GroupOp::Join { member }, Some(GroupRet::Held { token })) => self.tokens.is_known(member, token.as_ref()),
-            (_, Some(GroupRet::EndedBefore | GroupRet::NeverIssued | GroupRet::Absent)) | (GroupOp::Members, None) => {
-                true
+            (GroupOp::Join { member }, Some(GroupRet::Held { token })) => {
+                self.tokens.is_known(member, token.as_ref())
             }
-            (_, Some(_)) | (GroupOp::Join { .. } | GroupOp::Leave { .. } | GroupOp::LeaseEnds { .. }, None) => false,
+            (_, Some(GroupRet::EndedBefore | GroupRet::NeverIssued | GroupRet::Absent))
+            | (GroupOp::Members, None) => true,
+            (_, Some(_))
+            | (GroupOp::Join { .. } | GroupOp::Leave { .. } | GroupOp::LeaseEnds { .. }, None) => {
+                false
+            }
         }
     }
 

@@ -132,7 +132,9 @@ impl fmt::Debug for KvState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             KvState::Text(text) => write!(f, "{text:?}"),
-            KvState::Unseen => f.write_str("a text that no get returned, nor one that begins with it"),
+            KvState::Unseen => {
+                f.write_str("a text that no get returned, nor one that begins with it")
+            }
         }
     }
 }
@@ -177,14 +179,19 @@ impl Spec for KvSpec {
 
     fn step(&self, state: &KvState, op: &KvOp, ret: Option<&KvRet>, next: &mut Vec<KvState>) {
         let found = match (op, ret, state) {
-            (KvOp::Get, Some(KvRet::Got(got)), KvState::Text(text)) => (got == text).then(|| state.clone()),
+            (KvOp::Get, Some(KvRet::Got(got)), KvState::Text(text)) => {
+                (got == text).then(|| state.clone())
+            }
             (KvOp::Get, Some(KvRet::Got(_)), KvState::Unseen) => None,
             (KvOp::Get, None, _) => Some(state.clone()),
             (KvOp::Put(text), Some(KvRet::Done) | None, _) => Some(self.state(Text::new(text))),
-            (KvOp::Append(more), Some(KvRet::Done) | None, KvState::Text(text)) => Some(self.state(text.append(more))),
+            (KvOp::Append(more), Some(KvRet::Done) | None, KvState::Text(text)) => {
+                Some(self.state(text.append(more)))
+            }
             (KvOp::Append(_), Some(KvRet::Done) | None, KvState::Unseen) => Some(KvState::Unseen),
             // Results that the operation does not have.
-            (KvOp::Get, Some(KvRet::Done), _) | (KvOp::Put(_) | KvOp::Append(_), Some(KvRet::Got(_)), _) => None,
+            (KvOp::Get, Some(KvRet::Done), _)
+            | (KvOp::Put(_) | KvOp::Append(_), Some(KvRet::Got(_)), _) => None,
         };
         next.extend(found);
     }

@@ -139,8 +139,14 @@ impl NameState {
 
 impl NameSpec {
     /// Returns the state after a new grant, which replaces any other.
-    fn grant(&self, state: &NameState, owner: &Arc<str>, token: Option<&TokenValue>) -> Option<NameState> {
-        let floor = token.map_or(Some(state.floor), |token| self.tokens.raise(state.floor, token))?;
+    fn grant(
+        &self,
+        state: &NameState,
+        owner: &Arc<str>,
+        token: Option<&TokenValue>,
+    ) -> Option<NameState> {
+        let floor =
+            token.map_or(Some(state.floor), |token| self.tokens.raise(state.floor, token))?;
         let holder = Some(Holder { owner: owner.clone(), token: token.cloned() });
         Some(NameState { holder, floor, ..state.without_holder() })
     }
@@ -148,7 +154,8 @@ impl NameSpec {
     /// Returns the state after a result showed this token for the holder.
     fn show_token(&self, state: &NameState, token: Option<&TokenValue>) -> Option<NameState> {
         let holder = state.holder.as_ref()?;
-        let (token, floor) = self.tokens.compare_shown(holder.token.as_ref(), token, state.floor)?;
+        let (token, floor) =
+            self.tokens.compare_shown(holder.token.as_ref(), token, state.floor)?;
         Some(NameState {
             holder: Some(Holder { owner: holder.owner.clone(), token }),
             floor,
@@ -156,7 +163,12 @@ impl NameSpec {
         })
     }
 
-    fn show_owner(&self, state: &NameState, owner: &Arc<str>, token: Option<&TokenValue>) -> Option<NameState> {
+    fn show_owner(
+        &self,
+        state: &NameState,
+        owner: &Arc<str>,
+        token: Option<&TokenValue>,
+    ) -> Option<NameState> {
         state.holder.as_ref().filter(|holder| holder.owner == *owner)?;
         self.show_token(state, token)
     }
@@ -182,25 +194,36 @@ impl NameSpec {
 
     fn register(&self, state: &NameState, owner: &Arc<str>, ret: &NameRet) -> Option<NameState> {
         match ret {
-            NameRet::Granted { token } if state.holder.is_none() => self.grant(state, owner, token.as_ref()),
+            NameRet::Granted { token } if state.holder.is_none() => {
+                self.grant(state, owner, token.as_ref())
+            }
             NameRet::Held { token } => self.show_owner(state, owner, token.as_ref()),
             NameRet::Taken { owner: other, token } => self.show_owner(state, other, token.as_ref()),
             _ => None,
         }
     }
 
-    fn unregister(&self, state: &NameState, token: Option<&TokenValue>, ret: &NameRet) -> Option<NameState> {
+    fn unregister(
+        &self,
+        state: &NameState,
+        token: Option<&TokenValue>,
+        ret: &NameRet,
+    ) -> Option<NameState> {
         match (ret, token) {
             (NameRet::EndedNow, token) => Some(self.show_token(state, token)?.without_holder()),
-            (NameRet::Nobody, _) | (NameRet::EndedBefore, None) => state.holder.is_none().then(|| state.clone()),
-            (NameRet::EndedBefore, Some(token)) => {
-                (!Self::is_held_by(state, token) && self.may_be_issued(state, token)).then(|| state.clone())
+            (NameRet::Nobody, _) | (NameRet::EndedBefore, None) => {
+                state.holder.is_none().then(|| state.clone())
             }
+            (NameRet::EndedBefore, Some(token)) => (!Self::is_held_by(state, token)
+                && self.may_be_issued(state, token))
+            .then(|| state.clone()),
             (NameRet::NeverIssued, Some(token @ TokenValue::Number(number))) => {
                 let issued = self.tokens.is_granted(token) && *number <= state.floor;
                 (!Self::is_held_by(state, token) && !issued).then(|| state.clone())
             }
-            (NameRet::NeverIssued, Some(token)) => (!Self::is_held_by(state, token)).then(|| state.clone()),
+            (NameRet::NeverIssued, Some(token)) => {
+                (!Self::is_held_by(state, token)).then(|| state.clone())
+            }
             _ => None,
         }
     }
@@ -215,19 +238,36 @@ impl Spec for NameSpec {
         vec![NameState { holder: None, floor: 0, unseen_ended: false }]
     }
 
-    fn step(&self, state: &NameState, op: &NameOp, ret: Option<&NameRet>, next: &mut Vec<NameState>) {
+    fn step(
+        &self,
+        state: &NameState,
+        op: &NameOp,
+        ret: Option<&NameRet>,
+        next: &mut Vec<NameState>,
+    ) {
         let found = match (op, ret) {
             (NameOp::Register { owner }, Some(ret)) => self.register(state, owner, ret),
-            (NameOp::Unregister { token }, Some(ret)) => self.unregister(state, token.as_ref(), ret),
-            (NameOp::Whereis, Some(NameRet::Nobody)) => state.holder.is_none().then(|| state.clone()),
-            (NameOp::Whereis, Some(NameRet::Found { owner, token })) => self.show_owner(state, owner, token.as_ref()),
-            (NameOp::LeaseEnds { owner }, _) if state.holder.as_ref().is_some_and(|held| held.owner == *owner) => {
+            (NameOp::Unregister { token }, Some(ret)) => {
+                self.unregister(state, token.as_ref(), ret)
+            }
+            (NameOp::Whereis, Some(NameRet::Nobody)) => {
+                state.holder.is_none().then(|| state.clone())
+            }
+            (NameOp::Whereis, Some(NameRet::Found { owner, token })) => {
+                self.show_owner(state, owner, token.as_ref())
+            }
+            (NameOp::LeaseEnds { owner }, _)
+                if state.holder.as_ref().is_some_and(|held| held.owner == *owner) =>
+            {
                 Some(state.without_holder())
             }
             (NameOp::LeaseEnds { .. }, Some(NameRet::LeaseOver)) => Some(state.clone()),
-            (NameOp::Whereis | NameOp::LeaseEnds { .. }, Some(_)) | (NameOp::LeaseEnds { .. }, None) => None,
+            (NameOp::Whereis | NameOp::LeaseEnds { .. }, Some(_))
+            | (NameOp::LeaseEnds { .. }, None) => None,
             // The call had its effect, or it was refused.
-            (NameOp::Register { owner }, None) if state.holder.is_none() => self.grant(state, owner, None),
+            (NameOp::Register { owner }, None) if state.holder.is_none() => {
+                self.grant(state, owner, None)
+            }
             (NameOp::Unregister { token }, None) => {
                 next.push(state.clone());
                 self.show_token(state, token.as_ref()).map(|state| state.without_holder())
@@ -239,14 +279,19 @@ impl Spec for NameSpec {
 
     fn is_read_only(&self, op: &NameOp, ret: Option<&NameRet>) -> bool {
         match (op, ret) {
-            (NameOp::Register { owner }, Some(NameRet::Held { token })) => self.tokens.is_known(owner, token.as_ref()),
+            (NameOp::Register { owner }, Some(NameRet::Held { token })) => {
+                self.tokens.is_known(owner, token.as_ref())
+            }
             (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => {
                 self.tokens.is_known(owner, token.as_ref())
             }
-            (_, Some(NameRet::EndedBefore | NameRet::NeverIssued | NameRet::Nobody)) | (NameOp::Whereis, None) => true,
-            (_, Some(_)) | (NameOp::Register { .. } | NameOp::Unregister { .. } | NameOp::LeaseEnds { .. }, None) => {
-                false
-            }
+            (_, Some(NameRet::EndedBefore | NameRet::NeverIssued | NameRet::Nobody))
+            | (NameOp::Whereis, None) => true,
+            (_, Some(_))
+            | (
+                NameOp::Register { .. } | NameOp::Unregister { .. } | NameOp::LeaseEnds { .. },
+                None,
+            ) => false,
         }
     }
 

@@ -18,7 +18,12 @@ pub struct KeyedRegisterCall {
 
 /// Checks each register separately. All of them begin as nil.
 pub fn check_registers(history: &[KeyedRegisterCall], budget: &Budget) -> CheckResult {
-    check_keys(history, |keyed| (&keyed.key, &keyed.call), |_, calls| RegisterSpec::naming_all_values(calls), budget)
+    check_keys(
+        history,
+        |keyed| (&keyed.key, &keyed.call),
+        |_, calls| RegisterSpec::naming_all_values(calls),
+        budget,
+    )
 }
 
 /// Value of a register, as histories write it.
@@ -90,7 +95,8 @@ impl RegisterSpec {
         let mut seen = HashSet::default();
         for call in calls {
             match (&call.op, &call.result) {
-                (RegisterOp::Read, Some(RegisterRet::Read(value))) | (RegisterOp::Cas(value, _), _) => {
+                (RegisterOp::Read, Some(RegisterRet::Read(value)))
+                | (RegisterOp::Cas(value, _), _) => {
                     if !seen.contains(value) {
                         seen.insert(value.clone());
                     }
@@ -122,7 +128,11 @@ impl RegisterSpec {
 
     /// Returns the state after a write of this value.
     pub fn state(&self, value: &Value) -> RegisterState {
-        if self.seen.contains(value) { RegisterState::Value(value.clone()) } else { RegisterState::Unseen }
+        if self.seen.contains(value) {
+            RegisterState::Value(value.clone())
+        } else {
+            RegisterState::Unseen
+        }
     }
 }
 
@@ -135,15 +145,29 @@ impl Spec for RegisterSpec {
         self.initial.iter().map(|value| self.state(value)).collect()
     }
 
-    fn step(&self, state: &RegisterState, op: &RegisterOp, ret: Option<&RegisterRet>, next: &mut Vec<RegisterState>) {
+    fn step(
+        &self,
+        state: &RegisterState,
+        op: &RegisterOp,
+        ret: Option<&RegisterRet>,
+        next: &mut Vec<RegisterState>,
+    ) {
         let holds = |value: &Value| matches!(state, RegisterState::Value(held) if held == value);
         let found = match (op, ret) {
-            (RegisterOp::Read, Some(RegisterRet::Read(value))) => holds(value).then(|| state.clone()),
+            (RegisterOp::Read, Some(RegisterRet::Read(value))) => {
+                holds(value).then(|| state.clone())
+            }
             (RegisterOp::Read, None) => Some(state.clone()),
             (RegisterOp::Write(value), Some(RegisterRet::Done) | None) => Some(self.state(value)),
-            (RegisterOp::Cas(old, new), Some(RegisterRet::Done)) => holds(old).then(|| self.state(new)),
-            (RegisterOp::Cas(old, _), Some(RegisterRet::Mismatch)) => (!holds(old)).then(|| state.clone()),
-            (RegisterOp::Cas(old, new), None) => Some(if holds(old) { self.state(new) } else { state.clone() }),
+            (RegisterOp::Cas(old, new), Some(RegisterRet::Done)) => {
+                holds(old).then(|| self.state(new))
+            }
+            (RegisterOp::Cas(old, _), Some(RegisterRet::Mismatch)) => {
+                (!holds(old)).then(|| state.clone())
+            }
+            (RegisterOp::Cas(old, new), None) => {
+                Some(if holds(old) { self.state(new) } else { state.clone() })
+            }
             // Results that the operation does not have.
             (RegisterOp::Read, Some(RegisterRet::Done | RegisterRet::Mismatch))
             | (RegisterOp::Write(_), Some(RegisterRet::Read(_) | RegisterRet::Mismatch))
@@ -238,7 +262,12 @@ impl Spec for MultiRegisterSpec {
             match part {
                 TxnPart::Read(_, None) => {}
                 TxnPart::Read(key, Some(value)) => {
-                    if after.written.get(key).or(after.beginning.as_ref()).is_some_and(|held| held != value) {
+                    if after
+                        .written
+                        .get(key)
+                        .or(after.beginning.as_ref())
+                        .is_some_and(|held| held != value)
+                    {
                         return;
                     }
                 }

@@ -77,7 +77,8 @@ impl KnownTokens {
 
     /// Returns whether a result with this holder and token never adds to what is known.
     pub fn is_known(&self, holder: &Arc<str>, token: Option<&TokenValue>) -> bool {
-        token.is_none_or(|token| self.granted.contains(token)) || !self.unknown_holders.contains(holder)
+        token.is_none_or(|token| self.granted.contains(token))
+            || !self.unknown_holders.contains(holder)
     }
 
     /// Compares a grant's token, none if unknown, with the one that a result shows. Returns the
@@ -95,7 +96,9 @@ impl KnownTokens {
             (held, None) => Some((held.cloned(), floor)),
             (Some(held), Some(shown)) => (held == shown).then(|| (Some(held.clone()), floor)),
             (None, Some(shown)) if self.granted.contains(shown) => None,
-            (None, Some(shown)) => self.raise(floor, shown).map(|floor| (Some(shown.clone()), floor)),
+            (None, Some(shown)) => {
+                self.raise(floor, shown).map(|floor| (Some(shown.clone()), floor))
+            }
         }
     }
 
@@ -103,9 +106,9 @@ impl KnownTokens {
     /// or skips one that must still be granted.
     pub fn raise(&self, floor: u64, token: &TokenValue) -> Option<u64> {
         match token {
-            TokenValue::Number(number) => {
-                (*number > floor && is_empty_between(&self.numbers, floor, *number)).then_some(*number)
-            }
+            TokenValue::Number(number) => (*number > floor
+                && is_empty_between(&self.numbers, floor, *number))
+            .then_some(*number),
             TokenValue::Word(_) => Some(floor),
         }
     }

@@ -1,8 +1,8 @@
 //! The checker compared with brute force, its engines with each other, and flaws that it must find.
 
 use quorate_check::models::{
-    GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameCall, NameOp, NameRet, NameSpec, RegisterOp, RegisterRet,
-    RegisterSpec, TokenValue, Value, check_names,
+    GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameCall, NameOp, NameRet, NameSpec,
+    RegisterOp, RegisterRet, RegisterSpec, TokenValue, Value, check_names,
 };
 use quorate_check::{Budget, Call, CheckResult, check};
 
@@ -13,7 +13,11 @@ use crate::generated_histories::{
 
 #[test]
 fn registers_are_judged_as_brute_force_judges_them() {
-    agree_with_brute_force(|rng| ToyRegister::new(1 + rng.below(4), true), |calls| calls, RegisterSpec::of);
+    agree_with_brute_force(
+        |rng| ToyRegister::new(1 + rng.below(4), true),
+        |calls| calls,
+        RegisterSpec::of,
+    );
 }
 
 #[test]
@@ -53,7 +57,8 @@ fn groups_are_judged_as_brute_force_judges_them() {
 fn long_correct_histories_are_linearizable() {
     for seed in 0..20 {
         let mut rng = SeededRng::new(seed);
-        let shape = Shape { calls: 3_000, processes: 6, open_percent: (seed % 2) as usize, flaw: None };
+        let shape =
+            Shape { calls: 3_000, processes: 6, open_percent: (seed % 2) as usize, flaw: None };
         let budget = Budget::unlimited();
         let register = generated_histories::run(ToyRegister::new(5, true), shape, &mut rng);
         assert_eq!(
@@ -78,13 +83,24 @@ fn long_correct_histories_are_linearizable() {
 fn a_stale_read_in_a_long_history_is_convicted_and_shown_in_a_few_calls() {
     for seed in 0..5 {
         let shape = Shape { calls: 2_000, processes: 5, open_percent: 0, flaw: None };
-        let mut calls = generated_histories::run(ToyRegister::new(0, false), shape, &mut SeededRng::new(seed));
+        let mut calls =
+            generated_histories::run(ToyRegister::new(0, false), shape, &mut SeededRng::new(seed));
         let end = calls.iter().filter_map(|call| call.complete).max().unwrap();
-        let call = |op, ret, invoke| Call { process: 9, op, invoke, complete: Some(invoke + 1), result: Some(ret) };
+        let call = |op, ret, invoke| Call {
+            process: 9,
+            op,
+            invoke,
+            complete: Some(invoke + 1),
+            result: Some(ret),
+        };
         calls.push(call(RegisterOp::Write(Value::Int(-1)), RegisterRet::Done, end + 1));
         calls.push(call(RegisterOp::Write(Value::Int(-2)), RegisterRet::Done, end + 3));
         calls.push(call(RegisterOp::Read, RegisterRet::Read(Value::Int(-1)), end + 5));
-        let verdict = check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::unlimited());
+        let verdict = check(
+            &RegisterSpec::of(&calls.iter().collect::<Vec<_>>()),
+            &calls,
+            &Budget::unlimited(),
+        );
         let violation = verdict.violation().expect("it is illegal");
         let count = calls.len();
         assert_eq!(violation.call, count - 1);
@@ -94,7 +110,13 @@ fn a_stale_read_in_a_long_history_is_convicted_and_shown_in_a_few_calls() {
     }
 }
 
-fn name_call(process: u64, op: NameOp, invoke: u64, complete: Option<u64>, result: Option<NameRet>) -> NameCall {
+fn name_call(
+    process: u64,
+    op: NameOp,
+    invoke: u64,
+    complete: Option<u64>,
+    result: Option<NameRet>,
+) -> NameCall {
     NameCall { name: "billing".to_owned(), call: Call { process, op, invoke, complete, result } }
 }
 
@@ -110,12 +132,21 @@ fn names(calls: &[NameCall]) -> CheckResult {
 fn a_name_granted_twice_at_once_is_a_violation() {
     let register = |process, owner: &str, invoke, number| {
         let op = NameOp::Register { owner: owner.into() };
-        name_call(process, op, invoke, Some(invoke + 1), Some(NameRet::Granted { token: token(number) }))
+        name_call(
+            process,
+            op,
+            invoke,
+            Some(invoke + 1),
+            Some(NameRet::Granted { token: token(number) }),
+        )
     };
     let calls = [register(1, "a", 0, 5), register(2, "b", 2, 6)];
     let verdict = names(&calls);
     let violation = verdict.violation().expect("two owners at once");
-    assert_eq!((violation.key.as_deref(), violation.call, &violation.calls[..]), (Some("billing"), 1, &[0, 1][..]));
+    assert_eq!(
+        (violation.key.as_deref(), violation.call, &violation.calls[..]),
+        (Some("billing"), 1, &[0, 1][..])
+    );
     assert_eq!(violation.states_before, ["a (token 5)"]);
 }
 
@@ -126,7 +157,13 @@ fn a_token_that_does_not_rise_is_a_violation() {
         let register = || NameOp::Register { owner: "a".into() };
         [
             name_call(1, register(), 0, Some(1), granted(5)),
-            name_call(1, NameOp::Unregister { token: token(5) }, 2, Some(3), Some(NameRet::EndedNow)),
+            name_call(
+                1,
+                NameOp::Unregister { token: token(5) },
+                2,
+                Some(3),
+                Some(NameRet::EndedNow),
+            ),
             name_call(1, register(), 4, Some(5), granted(second)),
         ]
     };
@@ -142,7 +179,8 @@ fn an_open_register_explains_one_token_and_no_second() {
         let ret = NameRet::Found { owner: "a".into(), token: token(number) };
         name_call(2, NameOp::Whereis, invoke, Some(invoke + 1), Some(ret))
     };
-    let nobody = |invoke| name_call(2, NameOp::Whereis, invoke, Some(invoke + 1), Some(NameRet::Nobody));
+    let nobody =
+        |invoke| name_call(2, NameOp::Whereis, invoke, Some(invoke + 1), Some(NameRet::Nobody));
     assert_eq!(names(&[open(), nobody(1), found(3, 7), found(5, 7)]), CheckResult::Linearizable);
     assert!(names(&[open(), found(1, 7), found(3, 8)]).violation().is_some());
     assert!(names(&[open(), found(1, 7), nobody(3)]).violation().is_some());
@@ -151,7 +189,9 @@ fn an_open_register_explains_one_token_and_no_second() {
 
 #[test]
 fn a_grant_seen_only_after_it_was_ended_by_its_token_had_been_issued() {
-    let end = |invoke, ret| name_call(2, NameOp::Unregister { token: token(7) }, invoke, Some(invoke + 1), Some(ret));
+    let end = |invoke, ret| {
+        name_call(2, NameOp::Unregister { token: token(7) }, invoke, Some(invoke + 1), Some(ret))
+    };
     let found = NameRet::Found { owner: "a".into(), token: token(7) };
     let calls = [
         name_call(1, NameOp::Register { owner: "a".into() }, 0, None, None),
@@ -166,7 +206,10 @@ fn a_grant_seen_only_after_it_was_ended_by_its_token_had_been_issued() {
 #[test]
 fn a_history_without_calls_is_unknown() {
     assert!(matches!(names(&[]), CheckResult::Unknown(_)));
-    assert!(matches!(check(&RegisterSpec::of(&[]), &[], &Budget::unlimited()), CheckResult::Unknown(_)));
+    assert!(matches!(
+        check(&RegisterSpec::of(&[]), &[], &Budget::unlimited()),
+        CheckResult::Unknown(_)
+    ));
 }
 
 #[test]
@@ -194,13 +237,23 @@ fn a_budget_that_runs_out_is_unknown() {
         });
     }
     let ret = Some(RegisterRet::Read(Value::Int(99)));
-    calls.push(Call { process: 50, op: RegisterOp::Read, invoke: 2_000, complete: Some(2_001), result: ret });
+    calls.push(Call {
+        process: 50,
+        op: RegisterOp::Read,
+        invoke: 2_000,
+        complete: Some(2_001),
+        result: ret,
+    });
     assert!(matches!(
         check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::steps(20_000)),
         CheckResult::Unknown(_)
     ));
     assert!(matches!(
-        check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), &calls, &Budget::until(&|| true)),
+        check(
+            &RegisterSpec::of(&calls.iter().collect::<Vec<_>>()),
+            &calls,
+            &Budget::until(&|| true)
+        ),
         CheckResult::Unknown(_)
     ));
 }

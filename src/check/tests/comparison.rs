@@ -46,7 +46,12 @@ pub fn agree_with_brute_force<T: Toy, S: Spec>(
             counted.illegal += 1;
         }
     }
-    assert!(counted.legal > 100 && counted.illegal > 50, "{} legal, {} illegal", counted.legal, counted.illegal);
+    assert!(
+        counted.legal > 100 && counted.illegal > 50,
+        "{} legal, {} illegal",
+        counted.legal,
+        counted.illegal
+    );
 }
 
 /// Asserts that every engine agrees with brute force, and returns whether the calls are
@@ -59,7 +64,11 @@ where
     let expected = generated_histories::brute_force(spec, calls);
     // Shortcuts that rely on later calls may only make the search shorter.
     let plain = spec.without_shortcuts().unwrap_or_else(|| spec.clone());
-    assert_eq!(generated_histories::brute_force(&plain, calls), expected, "seed {seed}: {calls:#?}");
+    assert_eq!(
+        generated_histories::brute_force(&plain, calls),
+        expected,
+        "seed {seed}: {calls:#?}"
+    );
     let verdicts = [Engines::Race, Engines::DepthFirst, Engines::Frontier]
         .map(|engines| check_with(spec, calls, &Budget::unlimited(), engines));
     for verdict in &verdicts {
@@ -71,7 +80,8 @@ where
             assert!(calls_known(calls, violation), "seed {seed}");
             assert_shortest_prefix(&plain, calls, violation.at, seed);
             if !violation.from_any_state {
-                let kept: Vec<_> = violation.calls.iter().map(|&index| calls[index].clone()).collect();
+                let kept: Vec<_> =
+                    violation.calls.iter().map(|&index| calls[index].clone()).collect();
                 assert!(
                     !generated_histories::brute_force(spec, &kept),
                     "seed {seed}: {violation:?} explains nothing: {calls:#?}"
@@ -100,11 +110,16 @@ where
     let until = |end: u64| -> Vec<Call<S::Op, S::Ret>> {
         let begun = calls.iter().filter(|call| call.invoke <= at);
         // A call that returns later keeps its result, but has no end time.
-        let cut =
-            begun.map(|call| Call { complete: call.complete.filter(|&complete| complete <= end), ..call.clone() });
+        let cut = begun.map(|call| Call {
+            complete: call.complete.filter(|&complete| complete <= end),
+            ..call.clone()
+        });
         cut.collect()
     };
-    assert!(!generated_histories::brute_force(spec, &until(at)), "seed {seed}: the event at {at} is explicable");
+    assert!(
+        !generated_histories::brute_force(spec, &until(at)),
+        "seed {seed}: the event at {at} is explicable"
+    );
     assert!(
         generated_histories::brute_force(spec, &until(at - 1)),
         "seed {seed}: an event before {at} is inexplicable already"

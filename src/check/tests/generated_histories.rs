@@ -7,8 +7,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use quorate_check::models::{
-    GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, Text, TokenValue, Txn, TxnPart,
-    Value,
+    GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, Text,
+    TokenValue, Txn, TxnPart, Value,
 };
 use quorate_check::{Call, Spec};
 
@@ -77,7 +77,8 @@ enum ProcessState<T: Toy> {
 
 /// Runs a toy, and returns its calls in the order of their invocations.
 pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T::Op, T::Ret>> {
-    let mut doing: Vec<ProcessState<T>> = (0..shape.processes).map(|_| ProcessState::Idle).collect();
+    let mut doing: Vec<ProcessState<T>> =
+        (0..shape.processes).map(|_| ProcessState::Idle).collect();
     let mut ids: Vec<u64> = (0..shape.processes as u64).collect();
     let mut calls = Vec::new();
     let mut past: Vec<T> = Vec::new();
@@ -98,7 +99,10 @@ pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T:
                 if rng.percent(50) {
                     toy.take(&op);
                 }
-                calls.push((usize::MAX, Call { process: ids[process], op, invoke, complete: None, result: None }));
+                calls.push((
+                    usize::MAX,
+                    Call { process: ids[process], op, invoke, complete: None, result: None },
+                ));
                 ids[process] += shape.processes as u64;
                 ProcessState::Idle
             }
@@ -121,7 +125,13 @@ pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T:
             }
             ProcessState::Taken { op, invoke, ret, number } => {
                 if let Some(ret) = ret {
-                    let call = Call { process: ids[process], op, invoke, complete: Some(time), result: Some(ret) };
+                    let call = Call {
+                        process: ids[process],
+                        op,
+                        invoke,
+                        complete: Some(time),
+                        result: Some(ret),
+                    };
                     calls.push((number, call));
                 }
                 ProcessState::Idle
@@ -150,7 +160,12 @@ pub fn brute_force<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>]) -> bool {
 
 /// Like [`brute_force`], from a given state.
 pub fn explains<S: Spec>(spec: &S, state: &S::State, calls: &[Call<S::Op, S::Ret>]) -> bool {
-    fn search<S: Spec>(spec: &S, state: &S::State, calls: &[Call<S::Op, S::Ret>], left: u32) -> bool {
+    fn search<S: Spec>(
+        spec: &S,
+        state: &S::State,
+        calls: &[Call<S::Op, S::Ret>],
+        left: u32,
+    ) -> bool {
         let waiting = |index: usize| left & (1 << index) != 0;
         if (0..calls.len()).all(|index| !waiting(index) || calls[index].complete.is_none()) {
             return true;
@@ -290,7 +305,9 @@ impl Toy for ToyRegisters {
     type Ret = Txn;
 
     fn draw(&self, rng: &mut SeededRng) -> Self::Op {
-        (0..1 + rng.below(2)).map(|_| (rng.below(2), rng.percent(50).then(|| rng.below(3)))).collect()
+        (0..1 + rng.below(2))
+            .map(|_| (rng.below(2), rng.percent(50).then(|| rng.below(3))))
+            .collect()
     }
 
     fn take(&mut self, op: &Self::Op) -> Option<Txn> {
@@ -376,14 +393,18 @@ impl Toy for ToyName {
             (NameOp::Register { owner }, Some((holder, token))) if *owner == holder => {
                 NameRet::Held { token: number(token) }
             }
-            (NameOp::Register { .. }, Some((owner, token))) => NameRet::Taken { owner, token: number(token) },
+            (NameOp::Register { .. }, Some((owner, token))) => {
+                NameRet::Taken { owner, token: number(token) }
+            }
             (NameOp::Register { owner }, None) => self.grant(owner),
             (NameOp::Unregister { token: None }, None) | (NameOp::Whereis, None) => NameRet::Nobody,
             (NameOp::Unregister { token: None }, Some(_)) => {
                 self.holder = None;
                 NameRet::EndedNow
             }
-            (NameOp::Unregister { token: Some(token) }, Some((_, held))) if *token == TokenValue::Number(held) => {
+            (NameOp::Unregister { token: Some(token) }, Some((_, held)))
+                if *token == TokenValue::Number(held) =>
+            {
                 self.holder = None;
                 NameRet::EndedNow
             }
@@ -391,7 +412,9 @@ impl Toy for ToyName {
                 let issued = self.issued.iter().any(|number| *token == TokenValue::Number(*number));
                 if issued { NameRet::EndedBefore } else { NameRet::NeverIssued }
             }
-            (NameOp::Whereis, Some((owner, token))) => NameRet::Found { owner, token: number(token) },
+            (NameOp::Whereis, Some((owner, token))) => {
+                NameRet::Found { owner, token: number(token) }
+            }
             (NameOp::LeaseEnds { owner }, holder) => {
                 self.holder = holder.filter(|(held_by, _)| held_by != owner);
                 NameRet::LeaseOver
@@ -444,7 +467,9 @@ impl Toy for ToyGroup {
                 }
             },
             GroupOp::Leave { member, token } => match (self.members.get(member), token) {
-                (Some(held), token) if token.as_ref().is_none_or(|token| *token == TokenValue::Number(*held)) => {
+                (Some(held), token)
+                    if token.as_ref().is_none_or(|token| *token == TokenValue::Number(*held)) =>
+                {
                     self.members.remove(member);
                     self.revision += 1;
                     GroupRet::EndedNow

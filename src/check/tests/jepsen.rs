@@ -34,9 +34,16 @@ fn all_get_their_verdicts(cases: &[(&str, &str)]) {
 #[test]
 fn every_process_but_the_nemesis_is_a_client() {
     for process in ["\"c1\"", ":c1", "-1", "[1 2]", "99999999999999999999"] {
-        let text = calls("write 1; read nil => 2").replace(":process 0", &format!(":process {process}"));
+        let text =
+            calls("write 1; read nil => 2").replace(":process 0", &format!(":process {process}"));
         let result = result_of(&text);
-        assert!(result.violation().expect(process).reason.contains(&format!("process {process} :ok :read 2")));
+        assert!(
+            result
+                .violation()
+                .expect(process)
+                .reason
+                .contains(&format!("process {process} :ok :read 2"))
+        );
     }
 }
 
@@ -61,7 +68,10 @@ fn independent_keys_are_checked_separately() {
         ("cas [1 [nil 5]]; cas [2 [nil 5]]", GOOD),
         ("acquire [1 nil]; acquire [2 nil]; release [1 nil]", GOOD),
         ("acquire [1 nil]; acquire [2 nil]; acquire [1 nil]", BAD),
-        ("txn [1 [[:w :x 5]]]; txn [2 [[:w :x 6]]]; read [1 [[:r :x nil]]] => [1 [[:r :x 5]]]", GOOD),
+        (
+            "txn [1 [[:w :x 5]]]; txn [2 [[:w :x 6]]]; read [1 [[:r :x nil]]] => [1 [[:r :x 5]]]",
+            GOOD,
+        ),
     ]);
 }
 
@@ -86,7 +96,10 @@ fn an_explanation_names_the_values_and_the_lines_that_wrote_them() {
     let cases = [
         ("write 1; write 2; read nil => 1", "2 (written in line 4)"),
         ("write 1; write 2; read nil => 2; read nil => 1", "2 (written in line 4)"),
-        ("write 1; write 3; write 4 => fail; write 2; read nil => 1; write 5", "2 (written in line 8)"),
+        (
+            "write 1; write 3; write 4 => fail; write 2; read nil => 1; write 5",
+            "2 (written in line 8)",
+        ),
         ("write 1; write 3 => info; write 2; read nil => 1", "2 (written in line 6) or 3"),
         ("write [1 1]; cas [1 [1 2]]; write [2 3]; read [1 nil] => [1 1]", "2 (written in line 4)"),
     ];
@@ -107,7 +120,10 @@ fn a_log_does_not_pass_because_the_line_that_convicts_it_is_damaged() {
     };
     let is_unknown_at = |text: String, line: usize| {
         let result = result_of(&text);
-        let says_line = matches!(&result, CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: ")));
+        let says_line = matches!(
+            &result,
+            CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: "))
+        );
         assert!(says_line, "{text}: {result:?}");
     };
     let whole = format!("{prefix}1\t:ok\t:read\t2\n");
@@ -116,7 +132,9 @@ fn a_log_does_not_pass_because_the_line_that_convicts_it_is_damaged() {
     for cut in "2020-".len()..whole.len() - 2 {
         is_unknown_at(log(&format!("{}\n", &whole[..cut]), ""), 4);
     }
-    for damaged in ["k\t:read\t2\n", "k :read 2\n", "til: 1 :ok :read 2\n", "\0\0\0\n", &prefix[..50]] {
+    for damaged in
+        ["k\t:read\t2\n", "k :read 2\n", "til: 1 :ok :read 2\n", "\0\0\0\n", &prefix[..50]]
+    {
         is_unknown_at(log(damaged, ""), 4);
     }
     // Nothing is left of the line. Only the end of the run shows that it is missing.
@@ -155,7 +173,8 @@ fn a_verdict_does_not_rest_on_a_guessed_initial_value() {
 #[test]
 fn a_failed_cas_shows_another_value_only_in_an_old_log_without_other_failures() {
     let lines = |prefix: &str, more: &str| {
-        let events = format!(":invoke :write 1;:ok :write 1;:invoke :cas [1 2];:fail :cas [1 2]{more}");
+        let events =
+            format!(":invoke :write 1;:ok :write 1;:invoke :cas [1 2];:fail :cas [1 2]{more}");
         events.split(';').map(|event| format!("{prefix}0 {event}\n")).collect::<String>()
     };
     assert_eq!(verdict(&lines("INFO  jepsen.util - ", "")), BAD);
@@ -169,7 +188,9 @@ fn a_failed_cas_shows_another_value_only_in_an_old_log_without_other_failures() 
 fn whatever_cannot_be_used_makes_the_verdict_unknown_and_names_the_line() {
     let edn = |more: &str| calls("write 12") + more;
     let table = |more: &str| format!("0\t:invoke\t:write\t12\n0\t:ok\t:write\t12\n{more}");
-    let log = |more: &str| format!("jepsen.util: 0 :invoke :write 12\njepsen.util: 0 :ok :write 12\n{more}");
+    let log = |more: &str| {
+        format!("jepsen.util: 0 :invoke :write 12\njepsen.util: 0 :ok :write 12\n{more}")
+    };
     let cases = [
         (String::new(), 1),
         ("[]".to_owned(), 1),
@@ -198,7 +219,11 @@ fn whatever_cannot_be_used_makes_the_verdict_unknown_and_names_the_line() {
         (edn("{:process 1 :type :invoke :f :write :value 1 :value 2}"), 3),
         (edn("{:process 1 :type :invoke :f :read}\n{:process 1 :type :invoke :f :read}"), 4),
         (edn("{:process 1 :type :invoke :f :read}\n{:process 1 :type :ok :f :write}"), 4),
-        (edn("{:index 9 :process 1 :type :invoke :f :read}\n{:index 3 :process 1 :type :ok :f :read}"), 4),
+        (
+            edn("{:index 9 :process 1 :type :invoke :f :read}\n\
+                {:index 3 :process 1 :type :ok :f :read}"),
+            4,
+        ),
         (table("something else\n"), 3),
         (table("1\t:invoke\t:write\t2 3\n"), 3),
         (table("1\t:invoke\t:read\tnil\n1\t:ok\t:read\t1"), 4),
@@ -211,7 +236,10 @@ fn whatever_cannot_be_used_makes_the_verdict_unknown_and_names_the_line() {
     ];
     for (text, line) in cases {
         let result = result_of(&text);
-        let says_line = matches!(&result, CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: ")));
+        let says_line = matches!(
+            &result,
+            CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: "))
+        );
         assert!(says_line, "{text}: {result:?}");
     }
 }

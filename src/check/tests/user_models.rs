@@ -40,7 +40,9 @@ impl RandomMachine {
     }
 
     fn matching(&self, op: usize, ret: Option<&usize>) -> impl Iterator<Item = &Transition> {
-        self.transitions.iter().filter(move |edge| edge.op == op && ret.is_none_or(|ret| edge.ret == *ret))
+        self.transitions
+            .iter()
+            .filter(move |edge| edge.op == op && ret.is_none_or(|ret| edge.ret == *ret))
     }
 }
 
@@ -180,7 +182,12 @@ fn a_counterexample_has_the_key_and_indexes_into_the_whole_history() {
         ("a", Call::returned(1, 0..=1, QueueOp::Push(7), None)),
         ("b", Call::returned(1, 2..=3, QueueOp::Pop, Some(7))),
     ];
-    let result = check_keys(&history, |(key, call)| (key, call), |_, _| Queue::default(), &Budget::unlimited());
+    let result = check_keys(
+        &history,
+        |(key, call)| (key, call),
+        |_, _| Queue::default(),
+        &Budget::unlimited(),
+    );
     let found = result.violation().expect("b is empty");
     assert_eq!((found.key.as_deref(), found.call), (Some("b"), 1));
 }

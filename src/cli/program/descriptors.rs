@@ -11,7 +11,10 @@ use rustix::io::{FdFlags, fcntl_setfd};
 /// Lets one child inherit a descriptor, under the number that it has here.
 pub fn pass_on(process: &mut Command, descriptor: OwnedFd) {
     // SAFETY: between fork and exec the closure makes one system call.
-    unsafe { process.pre_exec(move || fcntl_setfd(&descriptor, FdFlags::empty()).map_err(io::Error::from)) };
+    unsafe {
+        process
+            .pre_exec(move || fcntl_setfd(&descriptor, FdFlags::empty()).map_err(io::Error::from))
+    };
 }
 
 /// Closes this process's copies of what the command has inherited: these standard streams, and all
@@ -24,8 +27,13 @@ pub fn close_inherited(streams: &[RawFd]) {
             unsafe { libc::dup2(nothing.as_raw_fd(), *stream) };
         }
     }
-    let listed = fs::read_dir("/proc/self/fd").or_else(|_| fs::read_dir("/dev/fd")).into_iter().flatten().flatten();
-    let open = listed.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect::<Vec<RawFd>>();
+    let listed = fs::read_dir("/proc/self/fd")
+        .or_else(|_| fs::read_dir("/dev/fd"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let open =
+        listed.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect::<Vec<RawFd>>();
     for descriptor in open.into_iter().filter(|descriptor| *descriptor > libc::STDERR_FILENO) {
         // SAFETY: all that this process opens itself has FD_CLOEXEC, so nothing owns the others.
         unsafe {

@@ -84,7 +84,10 @@ pub fn send(mut socket: impl Write, message: &impl Serialize) -> io::Result<()> 
 
 /// Runs the guard. Its argument is the descriptor of its socket.
 pub fn run() -> io::Result<()> {
-    let descriptor = std::env::args().nth(1).and_then(|text| text.parse().ok()).ok_or(ErrorKind::InvalidInput)?;
+    let descriptor = std::env::args()
+        .nth(1)
+        .and_then(|text| text.parse().ok())
+        .ok_or(ErrorKind::InvalidInput)?;
     // SAFETY: the parent has passed this descriptor for the guard alone.
     let socket = unsafe { UnixStream::from_raw_fd(descriptor) };
     fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
@@ -196,14 +199,19 @@ impl Guard<'_> {
             }
             // One event in each round, so that a flood of orphans does not delay the deadline.
             match descendants::next_event(libc::WUNTRACED | libc::WCONTINUED) {
-                ChildEvent::Changed(pid, status) if Some(pid) == self.command => self.on_command_changed(status),
+                ChildEvent::Changed(pid, status) if Some(pid) == self.command => {
+                    self.on_command_changed(status)
+                }
                 ChildEvent::Changed(..) => {}
                 ChildEvent::NoChange => {
                     if !self.is_suspended {
                         self.continue_in_foreground();
                     }
-                    let look_at = self.terminal.as_ref().map(|_| BootInstant::now().plus(TERMINAL_PERIOD));
-                    alarm.wait([self.terminate_at, self.kill_at, look_at].into_iter().flatten().min());
+                    let look_at =
+                        self.terminal.as_ref().map(|_| BootInstant::now().plus(TERMINAL_PERIOD));
+                    alarm.wait(
+                        [self.terminate_at, self.kill_at, look_at].into_iter().flatten().min(),
+                    );
                 }
                 ChildEvent::NoChildren => return true,
             }
@@ -246,14 +254,19 @@ impl Guard<'_> {
 
     fn pass_on(&self, number: c_int, reached_group: bool) {
         // `quorate` also gets SIGCONT from the guard, after the command has got its own.
-        let Some(command) = self.command.filter(|_| number != libc::SIGCONT || self.is_suspended) else { return };
+        let Some(command) = self.command.filter(|_| number != libc::SIGCONT || self.is_suspended)
+        else {
+            return;
+        };
         if number == libc::SIGCONT && self.continue_in_foreground() {
             return;
         }
         match descendants::group_of(command) {
             group if reached_group && group == self.group => {}
             // The command has made a group of its own, as `timeout` does. Ctrl-Z stops all of it.
-            group if group == command && (reached_group || number == libc::SIGCONT) => signals::send(-group, number),
+            group if group == command && (reached_group || number == libc::SIGCONT) => {
+                signals::send(-group, number)
+            }
             _ => signals::send(command, number),
         }
     }
@@ -261,7 +274,8 @@ impl Guard<'_> {
     /// Lets the terminal follow the command into a group of its own, and continues what was stopped
     /// for using it too early. Returns false if there is nothing to do.
     fn continue_in_foreground(&self) -> bool {
-        let (Some(terminal), Some(command), false) = (&self.terminal, self.command, self.is_ending) else {
+        let (Some(terminal), Some(command), false) = (&self.terminal, self.command, self.is_ending)
+        else {
             return false;
         };
         let is_handed = terminal.hand_to(command);
@@ -272,7 +286,9 @@ impl Guard<'_> {
     }
 
     fn on_command_changed(&mut self, status: ExitStatus) {
-        if matches!(status.stopped_signal(), Some(libc::SIGTTIN | libc::SIGTTOU)) && self.continue_in_foreground() {
+        if matches!(status.stopped_signal(), Some(libc::SIGTTIN | libc::SIGTTOU))
+            && self.continue_in_foreground()
+        {
             return;
         }
         self.set_suspended(status.stopped_signal().is_some());
@@ -290,7 +306,10 @@ impl Guard<'_> {
     fn set_suspended(&mut self, is_suspended: bool) {
         let was_suspended = std::mem::replace(&mut self.is_suspended, is_suspended);
         if (is_suspended || was_suspended) && parent_id() == self.parent {
-            signals::send(self.parent as pid_t, if is_suspended { libc::SIGSTOP } else { libc::SIGCONT });
+            signals::send(
+                self.parent as pid_t,
+                if is_suspended { libc::SIGSTOP } else { libc::SIGCONT },
+            );
         }
     }
 
@@ -303,7 +322,10 @@ impl Guard<'_> {
         self.terminate_at = None;
         if !std::mem::replace(&mut self.is_ending, true) && descendants::has_children() {
             let others = descendants::list().into_iter().filter(|pid| Some(*pid) != self.command);
-            self.command.into_iter().chain(others).for_each(|pid| signals::send(pid, libc::SIGTERM));
+            self.command
+                .into_iter()
+                .chain(others)
+                .for_each(|pid| signals::send(pid, libc::SIGTERM));
         }
     }
 }
@@ -347,9 +369,14 @@ mod alarm {
 
         pub fn wait(&self, until: Option<BootInstant>) {
             if let Some(until) = until {
-                let time =
-                    |time: Duration| libc::timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos() as _ };
-                let times = libc::itimerspec { it_value: time(until.since_boot()), it_interval: time(REPEAT_PERIOD) };
+                let time = |time: Duration| libc::timespec {
+                    tv_sec: time.as_secs() as _,
+                    tv_nsec: time.subsec_nanos() as _,
+                };
+                let times = libc::itimerspec {
+                    it_value: time(until.since_boot()),
+                    it_interval: time(REPEAT_PERIOD),
+                };
                 // SAFETY: the timer exists, and the call only reads the times.
                 unsafe { libc::timer_settime(self.0, libc::TIMER_ABSTIME, &times, null_mut()) };
             }

@@ -73,8 +73,12 @@ impl ChildProgram {
         relay.children().note_inherited();
         let mut process = helper(guard::NAME);
         process.envs(variable);
-        let setup =
-            Setup { command: command.to_vec(), signals: relay.inherited().clone(), deadline, gets_terminal: true };
+        let setup = Setup {
+            command: command.to_vec(),
+            signals: relay.inherited().clone(),
+            deadline,
+            gets_terminal: true,
+        };
         let (mut program, _) = Self::prepare(process, &setup, relay.children()).await?;
 
         // Standard error stays, for this program's own lines.
@@ -103,8 +107,12 @@ impl ChildProgram {
         guard::send(&mut orders, setup).context("the guard process has ended")?;
         orders.set_nonblocking(true)?;
         let reports = BufReader::new(UnixStream::from_std(orders.try_clone()?)?).lines();
-        let mut program = Self { reports, orders, children: children.clone(), terminal: own_terminal() };
-        anyhow::ensure!(matches!(program.report().await, Some(Report::Ready)), "the guard cannot start a process");
+        let mut program =
+            Self { reports, orders, children: children.clone(), terminal: own_terminal() };
+        anyhow::ensure!(
+            matches!(program.report().await, Some(Report::Ready)),
+            "the guard cannot start a process"
+        );
         Ok((program, pid))
     }
 
@@ -122,7 +130,10 @@ impl ChildProgram {
         };
         self.reclaim_terminal();
         if end.as_ref().is_ok_and(|end| end.has_survivors) {
-            STDERR.line("quorate: some processes of the command cannot be killed: another user's, or hung in I/O");
+            STDERR.line(
+                "quorate: some processes of the command cannot be killed: another user's, or hung \
+                 in I/O",
+            );
         }
         end
     }
@@ -155,7 +166,8 @@ impl ChildProgram {
     /// Takes the terminal back from a command that has taken it and was killed, such as a shell.
     fn reclaim_terminal(&self) {
         if let (Some(terminal), Some(own)) = (&self.terminal, own_group())
-            && tcgetpgrp(terminal).is_ok_and(|foreground| test_kill_process_group(foreground).is_err())
+            && tcgetpgrp(terminal)
+                .is_ok_and(|foreground| test_kill_process_group(foreground).is_err())
         {
             let _ = tcsetpgrp(terminal, own);
         }
@@ -179,12 +191,15 @@ impl SideShell {
         let mut process = helper(guard::NAME);
         process.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let command = ["/bin/sh", "-c", script].map(OsString::from).to_vec();
-        let setup = Setup { command, signals: self.signals.clone(), deadline: None, gets_terminal: false };
+        let setup =
+            Setup { command, signals: self.signals.clone(), deadline: None, gets_terminal: false };
         let (mut program, guard) = ChildProgram::prepare(process, &setup, &self.children).await?;
         self.children.detach(guard);
 
         program.order(&Order::Start);
-        let Some(Report::Ended(end)) = program.report().await else { anyhow::bail!("its guard process was killed") };
+        let Some(Report::Ended(end)) = program.report().await else {
+            anyhow::bail!("its guard process was killed")
+        };
         end.status().context("its guard process has stopped it")
     }
 }
@@ -195,7 +210,9 @@ fn own_group() -> Option<Pid> {
 }
 
 fn own_terminal() -> Option<File> {
-    File::open("/dev/tty").ok().filter(|terminal| tcgetpgrp(terminal).is_ok_and(|group| Some(group) == own_group()))
+    File::open("/dev/tty")
+        .ok()
+        .filter(|terminal| tcgetpgrp(terminal).is_ok_and(|group| Some(group) == own_group()))
 }
 
 /// Returns a command that runs this program under another name. The name does not contain
@@ -203,7 +220,9 @@ fn own_terminal() -> Option<File> {
 fn helper(name: &str) -> Command {
     // This path also works after an upgrade has replaced the file.
     let path = Some(PathBuf::from("/proc/self/exe")).filter(|path| path.exists());
-    let path = path.or_else(|| std::env::current_exe().ok()).or_else(|| std::env::args_os().next().map(PathBuf::from));
+    let path = path
+        .or_else(|| std::env::current_exe().ok())
+        .or_else(|| std::env::args_os().next().map(PathBuf::from));
     let mut process = Command::new(path.unwrap_or_default());
     process.arg0(name);
     for secret in SECRETS {

@@ -70,7 +70,9 @@ pub fn run() -> io::Result<()> {
         let mut question = [0];
         let asked = socket.read_exact(&mut question);
         got.retain(|(_, at)| at.elapsed() < MEMORY);
-        got.extend(std::iter::from_fn(|| SignalSet::all().take()).map(|number| (number, Instant::now())));
+        got.extend(
+            std::iter::from_fn(|| SignalSet::all().take()).map(|number| (number, Instant::now())),
+        );
         match asked {
             Ok(()) => {
                 let found = got.iter().position(|(number, _)| *number == c_int::from(question[0]));

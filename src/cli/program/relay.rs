@@ -63,7 +63,8 @@ impl SignalRelay {
     pub fn start() -> io::Result<Self> {
         let (sender, received) = mpsc::channel(QUEUED_MAX);
         let inherited = InheritedSignals::block_all();
-        let relay = Self { received, inherited, probe: Arc::default(), children: Children::default() };
+        let relay =
+            Self { received, inherited, probe: Arc::default(), children: Children::default() };
         let inherited = relay.inherited.clone();
         let probe = relay.probe.clone();
         let children = relay.children.clone();
@@ -79,7 +80,8 @@ impl SignalRelay {
                     // The probe has got a quick repetition as one signal.
                     SignalSet::of(&[number]).take();
                 }
-                let signal = ReceivedSignal { number, reached_group, is_ignored: inherited.ignores(number) };
+                let signal =
+                    ReceivedSignal { number, reached_group, is_ignored: inherited.ignores(number) };
                 if !is_cancelled(number) && sender.blocking_send(signal).is_err() {
                     return;
                 }

@@ -81,13 +81,17 @@ impl SignalSet {
     /// Takes one of these signals, if one is pending.
     #[cfg(target_os = "linux")]
     pub fn take(&self) -> Option<c_int> {
-        Some(unsafe { libc::sigtimedwait(&self.0, ptr::null_mut(), &zeroed()) }).filter(|number| *number > 0)
+        Some(unsafe { libc::sigtimedwait(&self.0, ptr::null_mut(), &zeroed()) })
+            .filter(|number| *number > 0)
     }
 
     #[cfg(not(target_os = "linux"))]
     pub fn take(&self) -> Option<c_int> {
         let pending = Self::pending();
-        NUMBERS.into_iter().any(|number| self.contains(number) && pending.contains(number)).then(|| self.wait())
+        NUMBERS
+            .into_iter()
+            .any(|number| self.contains(number) && pending.contains(number))
+            .then(|| self.wait())
     }
 }
 
@@ -129,7 +133,8 @@ fn is_ignored(number: c_int) -> bool {
     // SAFETY: the call only fills the structure, for which zeros are valid.
     unsafe {
         let mut action = zeroed::<libc::sigaction>();
-        libc::sigaction(number, ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
+        libc::sigaction(number, ptr::null(), &mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
     }
 }
 

@@ -38,18 +38,23 @@ pub fn leave_group() -> io::Result<Option<JobTerminal>> {
     // SAFETY: the call touches no memory.
     let group = group_of(0);
     let session = unsafe { libc::getsid(0) };
-    let (Ok(file), Some(job), true) = (File::open("/dev/tty"), Pid::from_raw(group), group != session) else {
+    let (Ok(file), Some(job), true) =
+        (File::open("/dev/tty"), Pid::from_raw(group), group != session)
+    else {
         setsid()?;
         return Ok(None);
     };
     setpgid(None, None)?;
     // A script or a pager in the same job needs the terminal itself.
-    let is_alone = group == parent_id() as pid_t && !is_pipe(io::stdout().as_fd()) && !is_pipe(io::stderr().as_fd());
+    let is_alone = group == parent_id() as pid_t
+        && !is_pipe(io::stdout().as_fd())
+        && !is_pipe(io::stderr().as_fd());
     Ok(is_alone.then_some(JobTerminal { file, job }))
 }
 
 /// Counts a socket as a pipe, because some shells make their pipelines of sockets.
 fn is_pipe(stream: BorrowedFd<'_>) -> bool {
     let metadata = stream.try_clone_to_owned().and_then(|stream| File::from(stream).metadata());
-    metadata.is_ok_and(|metadata| metadata.file_type().is_fifo() || metadata.file_type().is_socket())
+    metadata
+        .is_ok_and(|metadata| metadata.file_type().is_fifo() || metadata.file_type().is_socket())
 }

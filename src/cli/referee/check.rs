@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_referee::{
-    CheckError, CheckOptions, CheckResult, CheckedHistory, ComparedResult, HistoryModel, InitialValue, ResultCount,
-    ResultKind, check_file, compare_results, judge, read_expected, read_runs, write_report,
+    CheckError, CheckOptions, CheckResult, CheckedHistory, ComparedResult, HistoryModel,
+    InitialValue, ResultCount, ResultKind, check_file, compare_results, judge, read_expected,
+    read_runs, write_report,
 };
 use quorate_server::number;
 use rayon::prelude::*;
@@ -64,15 +65,21 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn run(args: &CheckArgs) -> Exit {
-    let options =
-        CheckOptions { model: args.model, key: args.key.clone(), initial: args.initial.clone(), budget: args.budget };
-    let pool = match rayon::ThreadPoolBuilder::new().num_threads(args.jobs.map_or(0, usize::from)).build() {
-        Ok(pool) => pool,
-        Err(error) => {
-            eprintln!("quorate: no threads to check with: {error}");
-            return Exit::NotDone;
-        }
+    let options = CheckOptions {
+        model: args.model,
+        key: args.key.clone(),
+        initial: args.initial.clone(),
+        budget: args.budget,
     };
+    let pool =
+        match rayon::ThreadPoolBuilder::new().num_threads(args.jobs.map_or(0, usize::from)).build()
+        {
+            Ok(pool) => pool,
+            Err(error) => {
+                eprintln!("quorate: no threads to check with: {error}");
+                return Exit::NotDone;
+            }
+        };
     pool.install(|| match &args.expect {
         Some(list) => {
             let [dir] = &args.paths[..] else {
@@ -81,17 +88,25 @@ pub(super) fn run(args: &CheckArgs) -> Exit {
             expect(list, dir, &options, args.explain)
         }
         None => match &args.paths[..] {
-            [dir] if dir.is_dir() && (args.model.is_some() || args.key.is_some() || args.initial.is_some()) => {
+            [dir]
+                if dir.is_dir()
+                    && (args.model.is_some() || args.key.is_some() || args.initial.is_some()) =>
+            {
                 crate::cli::usage(&format!(
-                    "--model, --key and --initial are for files, such as Jepsen's history.edn or {}",
+                    "--model, --key and --initial are for files, such as Jepsen's history.edn or \
+                     {}",
                     dir.join("SYSTEM/history.ndjson").display()
                 ))
             }
-            [dir] if dir.is_dir() => judge_again(dir, args.out.as_deref().unwrap_or(dir), args.explain),
+            [dir] if dir.is_dir() => {
+                judge_again(dir, args.out.as_deref().unwrap_or(dir), args.explain)
+            }
             paths if paths.iter().any(|path| path.is_dir()) => {
                 crate::cli::usage("name one run's directory, or only files")
             }
-            _ if args.out.is_some() => crate::cli::usage("--out is for the directory of a run: a file has no page"),
+            _ if args.out.is_some() => {
+                crate::cli::usage("--out is for the directory of a run: a file has no page")
+            }
             paths => files(paths, &options, args.explain),
         },
     })
@@ -110,14 +125,19 @@ fn judge_again(dir: &Path, out: &Path, explain: bool) -> Exit {
             let verdict = promise.verdict.as_str();
             let not = if promise.promised { "" } else { " (not promised)" };
             eprintln!("{}: {}: {verdict}{not}: {}", found.system, promise.id, promise.detail);
-            promise.evidence().iter().filter(|_| promise.promised).for_each(|line| eprintln!("  {line}"));
+            promise
+                .evidence()
+                .iter()
+                .filter(|_| promise.promised)
+                .for_each(|line| eprintln!("  {line}"));
         }
     }
     match std::fs::create_dir_all(out).and_then(|()| write_report(&judged, out)) {
         Ok(page) => print_report(&judged, &page),
         Err(error) => {
             eprintln!(
-                "quorate: cannot write the page to {}: {error}. Choose another directory with --out",
+                "quorate: cannot write the page to {}: {error}. Choose another directory with \
+                 --out",
                 out.display()
             );
             Exit::NotDone
@@ -164,7 +184,12 @@ fn severity(code: Exit) -> u8 {
     }
 }
 
-fn expect(list: &std::path::Path, dir: &std::path::Path, options: &CheckOptions, explain: bool) -> Exit {
+fn expect(
+    list: &std::path::Path,
+    dir: &std::path::Path,
+    options: &CheckOptions,
+    explain: bool,
+) -> Exit {
     let expected = match read_expected(list) {
         Ok(expected) => expected,
         Err(error) => {

@@ -13,9 +13,10 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind, FaultKinds, FaultPlan, JudgedRuns, Pace,
-    RunnerError, Schedule, Settings, TestEnvironment, Verdict, WARNING, compare, decides, is_in_memory, judge,
-    leftovers, machine_facts, network, plural, shell_word, system_named, terminal_table, write_report,
+    CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind, FaultKinds, FaultPlan,
+    JudgedRuns, Pace, RunnerError, Schedule, Settings, TestEnvironment, Verdict, WARNING, compare,
+    decides, is_in_memory, judge, leftovers, machine_facts, network, plural, shell_word,
+    system_named, terminal_table, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -48,7 +49,11 @@ pub struct CompareArgs {
     #[arg(long, value_name = "LIST", help = faults_help())]
     pub faults: Option<FaultChoice>,
     /// Repeat the exact faults of another run, from its schedule.json
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["faults", "seed", "nodes", "seconds_per_system"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["faults", "seed", "nodes", "seconds_per_system"]
+    )]
     pub schedule: Option<PathBuf>,
     /// How links are cut: loopback (by the nodes themselves), or netns (by the kernel, between
     /// network namespaces; Linux, root)
@@ -69,8 +74,9 @@ pub struct CompareArgs {
 fn faults_help() -> String {
     let kinds = FaultKind::ALL.map(FaultKind::as_str).join(", ");
     format!(
-        "Kinds of fault that take turns, separated by commas, or none: {kinds}. Or stress: many short faults that \
-         look for bugs in consensus [default: halves, or stress beside maelstrom:COMMAND]"
+        "Kinds of fault that take turns, separated by commas, or none: {kinds}. Or stress: many \
+         short faults that look for bugs in consensus [default: halves, or stress beside \
+         maelstrom:COMMAND]"
     )
 }
 
@@ -121,7 +127,10 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
         return Ok(usage(&format!("{} already exists and is not empty", out.display())));
     }
     if is_in_memory(&out) {
-        return Ok(usage(&format!("{} is in memory, where nothing is durable: choose --out on a disk", out.display())));
+        return Ok(usage(&format!(
+            "{} is in memory, where nothing is durable: choose --out on a disk",
+            out.display()
+        )));
     }
     let made = !out.exists();
     fs::create_dir_all(&out).with_context(|| format!("cannot make {}", out.display()))?;
@@ -142,8 +151,8 @@ fn run_in(
 ) -> anyhow::Result<Exit> {
     let choice = fault_choice(args, &entrants);
     // `stress` needs many requests in flight, and lin-kv lowers the rate if the nodes fall behind.
-    let is_adaptive =
-        choice == FaultChoice::Stress && entrants.iter().any(|entrant| entrant.system.abilities().registers);
+    let is_adaptive = choice == FaultChoice::Stress
+        && entrants.iter().any(|entrant| entrant.system.abilities().registers);
     let rate = rate(args.rate, if is_adaptive { Pace::default() } else { slowest(&entrants) });
     let command = command(args, &plan, &choice, rate);
     let comparison = Comparison {
@@ -157,7 +166,8 @@ fn run_in(
         nodes: plan.nodes,
         plan,
     };
-    leftovers::mark(out, &comparison.command).with_context(|| format!("cannot write to {}", out.display()))?;
+    leftovers::mark(out, &comparison.command)
+        .with_context(|| format!("cannot write to {}", out.display()))?;
     let progress = Progress::new(comparison.entrants.len(), comparison.plan.length_ms);
     let runtime = crate::cli::runtime()?;
     let judged = runtime.block_on(async {
@@ -184,7 +194,8 @@ fn run_in(
         }
     };
     progress.finish();
-    let page = write_report(&judged, out).with_context(|| format!("cannot write the report to {}", out.display()))?;
+    let page = write_report(&judged, out)
+        .with_context(|| format!("cannot write the report to {}", out.display()))?;
     let exit = print_report(&judged, &page);
     if args.open {
         open(&page);
@@ -201,9 +212,14 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
         }
         let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
         if longest >= STALL_SHOWN_MS {
-            let stalls =
-                format!("the machine stalled {}, for up to {longest:.0} ms", plural(found.stalls_ms.len(), "time"));
-            eprintln!("quorate: {}: {stalls}; no promise is broken by what was late for that", found.system);
+            let stalls = format!(
+                "the machine stalled {}, for up to {longest:.0} ms",
+                plural(found.stalls_ms.len(), "time")
+            );
+            eprintln!(
+                "quorate: {}: {stalls}; no promise is broken by what was late for that",
+                found.system
+            );
         }
     }
     println!("The timeline, and every promise, figure and call, are in this page:");
@@ -220,7 +236,8 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
 /// Returns the faults that the run will meet.
 fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
     if let Some(path) = &args.schedule {
-        let text = fs::read_to_string(path).map_err(|why| format!("cannot read {}: {why}", path.display()))?;
+        let text = fs::read_to_string(path)
+            .map_err(|why| format!("cannot read {}: {why}", path.display()))?;
         let schedule = Schedule::read(&text).map_err(|why| format!("{}: {why}", path.display()))?;
         return Ok(schedule.into());
     }
@@ -233,7 +250,8 @@ fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
         FaultChoice::Turns(kinds) => {
             let needed = FaultPlan::seconds_for(&kinds, fault_ms);
             let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
-            FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms).map_err(|why| why.to_string())
+            FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms)
+                .map_err(|why| why.to_string())
         }
         FaultChoice::Stress => {
             let is_supported = |kind| check_faults(systems, &[kind], args.net).is_ok();
@@ -246,8 +264,12 @@ fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
 /// Returns the user's choice of faults, or else the first default of a system that suits them all.
 fn fault_choice(args: &CompareArgs, systems: &[Entrant]) -> FaultChoice {
     let mut defaults = systems.iter().filter_map(|entrant| entrant.system.default_faults());
-    let suitable = defaults.find(|choice| check_faults(systems, choice.required_kinds(), args.net).is_ok());
-    args.faults.clone().or(suitable).unwrap_or_else(|| FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves])))
+    let suitable =
+        defaults.find(|choice| check_faults(systems, choice.required_kinds(), args.net).is_ok());
+    args.faults
+        .clone()
+        .or(suitable)
+        .unwrap_or_else(|| FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves])))
 }
 
 /// Returns the systems only to ask what they can do, or what is wrong with one of them.
@@ -259,10 +281,14 @@ fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
 fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
     for Entrant { system, .. } in systems.iter().filter(|entrant| entrant.decides) {
         let why_not = |kind: &FaultKind| {
-            kind.actions().into_iter().find_map(|action| system.rules_out(action, net == Net::Netns))
+            kind.actions()
+                .into_iter()
+                .find_map(|action| system.rules_out(action, net == Net::Netns))
         };
         if let Some((kind, why)) = kinds.iter().find_map(|kind| Some((kind, why_not(kind)?))) {
-            let possible = FaultKinds(FaultKind::ALL.into_iter().filter(|kind| why_not(kind).is_none()).collect());
+            let possible = FaultKinds(
+                FaultKind::ALL.into_iter().filter(|kind| why_not(kind).is_none()).collect(),
+            );
             return Err(format!(
                 "{} cannot get the fault {kind} ({why}). Choose --faults from {possible}",
                 system.name()
@@ -289,20 +315,28 @@ fn place(out: &Path) -> anyhow::Result<TestEnvironment> {
 /// The machine, the disk under `out`, and what cuts links.
 fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     let facts = machine_facts(out);
-    let mut facts = facts.with_context(|| format!("cannot measure the disk under {}", out.display()))?;
+    let mut facts =
+        facts.with_context(|| format!("cannot measure the disk under {}", out.display()))?;
     let cutter = match net {
-        Net::Loopback => "in Quorate by the servers themselves, below gossip, Raft and forwarding alike",
+        Net::Loopback => {
+            "in Quorate by the servers themselves, below gossip, Raft and forwarding alike"
+        }
         Net::Netns => {
-            "by the kernel: each server in a network namespace of its own, its packets dropped at the receiver"
+            "by the kernel: each server in a network namespace of its own, its packets dropped at \
+             the receiver"
         }
     };
     facts.push(Fact::new("links are cut", cutter));
     Ok(facts)
 }
 
-async fn compare_and_judge(comparison: Comparison, progress: &Progress) -> Result<JudgedRuns, CompareError> {
+async fn compare_and_judge(
+    comparison: Comparison,
+    progress: &Progress,
+) -> Result<JudgedRuns, CompareError> {
     let mut stop = interrupted();
-    let set = compare(comparison, stop.clone(), &|system, phase| progress.tell(system, phase)).await?;
+    let set =
+        compare(comparison, stop.clone(), &|system, phase| progress.tell(system, phase)).await?;
     progress.tell("all", "checking");
     tokio::select! {
         judged = tokio::task::spawn_blocking(|| judge(set)) => judged.map_err(CompareError::Died),
@@ -334,7 +368,10 @@ fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32
             plan.length_ms / 1_000,
         ),
     };
-    format!("quorate compare --systems {systems} {faults} --net {} --rate {rate}", args.net.as_str())
+    format!(
+        "quorate compare --systems {systems} {faults} --net {} --rate {rate}",
+        args.net.as_str()
+    )
 }
 
 /// Becomes true at SIGINT or SIGTERM.
@@ -358,7 +395,12 @@ fn width() -> u16 {
 /// A browser that cannot be started is no reason to fail: the path has been printed.
 fn open(page: &Path) {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    let quiet = Command::new(opener).arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    let quiet = Command::new(opener)
+        .arg(page)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
     if let Err(why) = quiet {
         eprintln!("quorate: cannot open the page ({opener}: {why})");
     }
@@ -405,7 +447,10 @@ impl Progress {
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            let run = state.began.map_or(0, |began| began.elapsed().as_millis() as u64).min(self.length_ms);
+            let run = state
+                .began
+                .map_or(0, |began| began.elapsed().as_millis() as u64)
+                .min(self.length_ms);
             self.bar.set_position(state.done * self.length_ms + run);
         }
     }

@@ -36,11 +36,13 @@ enum ExportFormat {
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     let shown = args.history.display();
     let text = fs::read_to_string(&args.history).with_context(|| format!("cannot read {shown}"))?;
-    let recorded = read_history(&text, None).with_context(|| format!("{shown} is no history of names"))?;
+    let recorded =
+        read_history(&text, None).with_context(|| format!("{shown} is no history of names"))?;
     let (registers, noun) = match recorded {
-        History::Own { names, registers, .. } => {
-            (export::all_registers(&names, &registers), if registers.is_empty() { "name" } else { "key" })
-        }
+        History::Own { names, registers, .. } => (
+            export::all_registers(&names, &registers),
+            if registers.is_empty() { "name" } else { "key" },
+        ),
         History::Incomplete(error) => bail!("{shown}: {error}"),
         History::Jepsen(_) => bail!("{shown} is no history of names"),
     };

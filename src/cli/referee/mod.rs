@@ -36,7 +36,9 @@ pub fn run(command: RefereeCommand) -> anyhow::Result<Exit> {
 pub fn values_of(flag: &str) -> Option<Vec<&'static str>> {
     match flag {
         "systems" => Some(system_names().collect()),
-        "faults" => Some(FaultKind::ALL.map(FaultKind::as_str).into_iter().chain(["stress", "none"]).collect()),
+        "faults" => Some(
+            FaultKind::ALL.map(FaultKind::as_str).into_iter().chain(["stress", "none"]).collect(),
+        ),
         "net" => Some(vec![Net::Loopback.as_str(), Net::Netns.as_str()]),
         "model" => Some(HistoryModel::ALL.map(HistoryModel::as_str).to_vec()),
         _ => None,

@@ -36,7 +36,11 @@ pub struct ConfigCopy<T> {
 impl<T: DeserializeOwned> SharedConfig<T> {
     /// Refers to the value that is stored under a name, without sending a request.
     pub fn new(client: &Client, name: impl IntoIdent<Name>) -> Result<Self, Error> {
-        Ok(Self { client: client.clone(), name: name.try_into().map_err(Into::into)?, value: PhantomData })
+        Ok(Self {
+            client: client.clone(),
+            name: name.try_into().map_err(Into::into)?,
+            value: PhantomData,
+        })
     }
 
     /// Reads the value. Returns `None` if nobody has written one.
@@ -62,16 +66,23 @@ impl<T: DeserializeOwned> SharedConfig<T> {
             let current = client.whereis(name).await?;
             let request = match &current {
                 None => client.register(name, "config").only_if_absent(),
-                Some(entry) if entry.lease.is_some() => return Err(RecipeError::Leased { name: name.clone() }),
-                Some(entry) => client.register(name, entry.holder_text()).only_if_unchanged(entry.revision.clone()),
+                Some(entry) if entry.lease.is_some() => {
+                    return Err(RecipeError::Leased { name: name.clone() });
+                }
+                Some(entry) => client
+                    .register(name, entry.holder_text())
+                    .only_if_unchanged(entry.revision.clone()),
             };
             let value = change(decode(name, current.as_ref())?);
-            let meta = Meta::encode(&value).map_err(|source| RecipeError::Json { name: name.clone(), source })?;
+            let meta = Meta::encode(&value)
+                .map_err(|source| RecipeError::Json { name: name.clone(), source })?;
             match request.meta(meta).send().await {
                 Ok(_) => return Ok(value),
                 // The client never resends a conditional write whose outcome is unknown, so the
                 // conflict cannot be with this update's own write.
-                Err(Error::Refused(_)) => sleep(Duration::from_millis(random(client) % backoff_ms)).await,
+                Err(Error::Refused(_)) => {
+                    sleep(Duration::from_millis(random(client) % backoff_ms)).await
+                }
                 Err(error) => return Err(error.into()),
             }
             backoff_ms = BACKOFF_MS_MAX.min(2 * backoff_ms);
@@ -81,7 +92,8 @@ impl<T: DeserializeOwned> SharedConfig<T> {
 
     /// Starts to keep a local copy. Waits for the first value, even through an outage.
     pub async fn watch(&self) -> Result<ConfigCopy<T>, RecipeError> {
-        let mut copy = self.client.local_copy(Filter { names: vec![self.name.clone()], ..Filter::default() });
+        let mut copy =
+            self.client.local_copy(Filter { names: vec![self.name.clone()], ..Filter::default() });
         copy.changed().await?;
         Ok(ConfigCopy { name: self.name.clone(), copy, value: PhantomData })
     }
@@ -102,7 +114,10 @@ impl<T: DeserializeOwned> ConfigCopy<T> {
     }
 }
 
-fn decode<T: DeserializeOwned>(name: &Name, entry: Option<&Entry>) -> Result<Option<T>, RecipeError> {
+fn decode<T: DeserializeOwned>(
+    name: &Name,
+    entry: Option<&Entry>,
+) -> Result<Option<T>, RecipeError> {
     let value = entry.map(|entry| entry.meta.decode()).transpose();
     value.map_err(|source| RecipeError::Json { name: name.clone(), source })
 }

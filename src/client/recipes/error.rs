@@ -21,7 +21,8 @@ pub enum RecipeError {
     Mismatch { setting: &'static str, ours: usize, theirs: String, group: String, member: String },
     /// A semaphore with more than one permit has the name of a plain lock.
     #[error(
-        "{name} is a plain lock, held by {owner}; give the semaphore another name, or use the same limit everywhere"
+        "{name} is a plain lock, held by {owner}; give the semaphore another name, or use the same \
+         limit everywhere"
     )]
     PlainLock { name: Name, owner: String },
     /// The name of a configuration belongs to a process.
@@ -50,5 +51,6 @@ pub(super) fn require_cp(client: &Client, what: &'static str) -> Result<(), Reci
 
 /// Returns whether another attempt, with a new lease, may succeed.
 pub(super) fn may_retry(error: &Error) -> bool {
-    error.is_transient() || matches!(error.refusal(), Some(Refusal::LeaseExpired | Refusal::LeaseUnknown))
+    error.is_transient()
+        || matches!(error.refusal(), Some(Refusal::LeaseExpired | Refusal::LeaseUnknown))
 }

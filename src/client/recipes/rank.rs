@@ -37,12 +37,22 @@ impl SharedSetting {
     ///
     /// # Errors
     /// [`RecipeError::Mismatch`] if the oldest member has another setting.
-    pub fn rank(&self, entries: &[Entry], is_own: impl Fn(&Entry) -> bool) -> Result<Option<Rank>, RecipeError> {
-        let mut members = Vec::from_iter(entries.iter().filter(|entry| matches!(entry.holder, Holder::Member(..))));
+    pub fn rank(
+        &self,
+        entries: &[Entry],
+        is_own: impl Fn(&Entry) -> bool,
+    ) -> Result<Option<Rank>, RecipeError> {
+        let mut members = Vec::from_iter(
+            entries.iter().filter(|entry| matches!(entry.holder, Holder::Member(..))),
+        );
         members.sort_by_key(|member| member.token);
-        let Some(position) = members.iter().position(|member| is_own(member)) else { return Ok(None) };
+        let Some(position) = members.iter().position(|member| is_own(member)) else {
+            return Ok(None);
+        };
 
-        let metas = Vec::from_iter(members.iter().map(|member| member.meta.decode::<Value>().unwrap_or_default()));
+        let metas = Vec::from_iter(
+            members.iter().map(|member| member.meta.decode::<Value>().unwrap_or_default()),
+        );
         let agrees = |meta: &Value| meta[self.key] == self.value;
         let stays = |meta: &Value| meta["leaving"] != true;
         if !agrees(&metas[0]) {
@@ -57,7 +67,12 @@ impl SharedSetting {
         }
         let earlier = &metas[..position];
         let ahead = earlier.iter().filter(|meta| stays(meta)).count();
-        let behind = metas[position + 1..].iter().filter(|meta| agrees(meta) && stays(meta)).count();
-        Ok(Some(Rank { ahead, members: ahead + 1 + behind, is_disputed: !earlier.iter().all(agrees) }))
+        let behind =
+            metas[position + 1..].iter().filter(|meta| agrees(meta) && stays(meta)).count();
+        Ok(Some(Rank {
+            ahead,
+            members: ahead + 1 + behind,
+            is_disputed: !earlier.iter().all(agrees),
+        }))
     }
 }

@@ -14,8 +14,8 @@ use super::error::{RecipeError, may_retry, require_cp};
 use super::random;
 use super::rank::SharedSetting;
 use crate::{
-    Client, Election, Entry, Error, Filter, Group, HeldEntry, HeldEntryLoss, Holder, IntoIdent, LocalCopy, Name, Owner,
-    Token,
+    Client, Election, Entry, Error, Filter, Group, HeldEntry, HeldEntryLoss, Holder, IntoIdent,
+    LocalCopy, Name, Owner, Token,
 };
 
 /// The pause after a failed attempt to join the queue.
@@ -75,7 +75,9 @@ pub struct Permit {
 pub enum PermitLoss {
     #[error(transparent)]
     Entry(HeldEntryLoss),
-    #[error("{owner} has taken the semaphore's name as a plain lock; give one of the two another name")]
+    #[error(
+        "{owner} has taken the semaphore's name as a plain lock; give one of the two another name"
+    )]
     PlainLock { owner: String },
     /// The holder would no longer notice a plain lock.
     #[error("a server has rejected the watch of the semaphore: {0}")]
@@ -99,10 +101,19 @@ impl Semaphore {
         }
         let name: Name = name.try_into().map_err(Into::<Error>::into)?;
         let owner = owner.try_into().map_err(Into::<Error>::into)?;
-        let places = limit.saturating_add(EXTRA_WAITERS_MAX).min(tokio::sync::Semaphore::MAX_PERMITS);
+        let places =
+            limit.saturating_add(EXTRA_WAITERS_MAX).min(tokio::sync::Semaphore::MAX_PERMITS);
         let local_queue = Arc::new(tokio::sync::Semaphore::new(places));
-        let limit = SharedSetting { group: format!("{name}/waiters").parse()?, key: "limit", value: limit };
-        Ok(Self { client: client.clone(), name, owner, limit, ttl: Duration::from_secs(10), local_queue })
+        let limit =
+            SharedSetting { group: format!("{name}/waiters").parse()?, key: "limit", value: limit };
+        Ok(Self {
+            client: client.clone(),
+            name,
+            owner,
+            limit,
+            ttl: Duration::from_secs(10),
+            local_queue,
+        })
     }
 
     /// Sets how long a permit stays taken if its holder fails. The default is 10 s.
@@ -203,8 +214,11 @@ impl Semaphore {
         place: &HeldEntry,
         on_wait: &mut impl FnMut(WaitReason),
     ) -> Result<Permit, RecipeError> {
-        let filter =
-            Filter { names: vec![self.name.clone()], groups: vec![self.limit.group.clone()], ..Filter::default() };
+        let filter = Filter {
+            names: vec![self.name.clone()],
+            groups: vec![self.limit.group.clone()],
+            ..Filter::default()
+        };
         let mut copy = self.client.local_copy(filter);
         let mut reported = None;
         loop {
@@ -216,7 +230,10 @@ impl Semaphore {
                 }
             };
             // A copy that includes this waiter's join includes all earlier joins too.
-            let Some(rank) = self.limit.rank(&entries, |member| member.token == place.token())? else { continue };
+            let Some(rank) = self.limit.rank(&entries, |member| member.token == place.token())?
+            else {
+                continue;
+            };
             if self.limit.value > 1
                 && let Some(owner) = owner_of_name(&entries)
             {
@@ -232,7 +249,9 @@ impl Semaphore {
 
         if self.limit.value == 1 {
             let election = Election::new(&self.client, &self.name, &self.owner)?.ttl(self.ttl);
-            let name = election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await?;
+            let name = election
+                .campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone())))
+                .await?;
             return Ok(Permit::from(name));
         }
         let mut permit = Permit::of(Vec::new());

@@ -18,8 +18,8 @@ use super::error::{RecipeError, may_retry, require_cp};
 use super::random;
 use super::rank::SharedSetting;
 use crate::{
-    Client, Election, Entry, Error, Filter, Group, HeldEntry, HeldMembership, Holder, IntoIdent, Name, Owner, Refusal,
-    Token,
+    Client, Election, Entry, Error, Filter, Group, HeldEntry, HeldMembership, Holder, IntoIdent,
+    Name, Owner, Refusal, Token,
 };
 
 /// The pause after a failed request, and before a handler that has returned is started again.
@@ -79,7 +79,11 @@ impl Shards {
             client: client.clone(),
             prefix: format!("{pool}/shards/"),
             worker: worker.try_into().map_err(Into::<Error>::into)?,
-            count: SharedSetting { group: format!("{pool}/workers").parse()?, key: "shards", value: count },
+            count: SharedSetting {
+                group: format!("{pool}/workers").parse()?,
+                key: "shards",
+                value: count,
+            },
             ttl: Duration::from_secs(10),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
         })
@@ -101,7 +105,11 @@ impl Shards {
     /// # Errors
     /// Fails if a server rejects the requests, or if the pool has another number of shards. An
     /// outage is not an error.
-    pub async fn run<F>(&self, handler: impl Fn(Shard) -> F, shutdown: impl Future) -> Result<(), RecipeError>
+    pub async fn run<F>(
+        &self,
+        handler: impl Fn(Shard) -> F,
+        shutdown: impl Future,
+    ) -> Result<(), RecipeError>
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -112,8 +120,11 @@ impl Shards {
             () = &mut shutdown => return Ok(()),
         };
         let groups = vec![self.count.group.clone()];
-        let mut copy =
-            self.client.local_copy(Filter { groups, name_prefixes: vec![self.prefix.clone()], ..Filter::default() });
+        let mut copy = self.client.local_copy(Filter {
+            groups,
+            name_prefixes: vec![self.prefix.clone()],
+            ..Filter::default()
+        });
         let mut claims = Vec::<Claim>::new();
         let mut running = FuturesUnordered::new();
 
@@ -151,7 +162,9 @@ impl Shards {
         let workers = Group::new(&self.client, &self.count.group)?;
         loop {
             match workers.join(member, self.count.meta(), self.ttl).await {
-                Err(error) if may_retry(&error) => tracing::warn!(%error, "cannot join the pool yet; retrying"),
+                Err(error) if may_retry(&error) => {
+                    tracing::warn!(%error, "cannot join the pool yet; retrying")
+                }
                 result => return result,
             }
             sleep(RETRY_PAUSE).await;
@@ -159,7 +172,12 @@ impl Shards {
     }
 
     /// Stops the claims that exceed this worker's share. Returns free shards that fill the share.
-    fn rebalance(&self, entries: &[Entry], member: &str, claims: &[Claim]) -> Result<Vec<usize>, RecipeError> {
+    fn rebalance(
+        &self,
+        entries: &[Entry],
+        member: &str,
+        claims: &[Claim],
+    ) -> Result<Vec<usize>, RecipeError> {
         let rank = self.count.rank(entries, |entry| entry.holder_text() == member)?;
         let Some(rank) = rank.filter(|rank| !rank.is_disputed) else { return Ok(Vec::new()) };
         let count = self.count.value;
@@ -176,8 +194,10 @@ impl Shards {
             Holder::Owner(name, _) => name.as_str().strip_prefix(&self.prefix).map(str::to_owned),
             Holder::Member(..) => None,
         });
-        let taken = BTreeSet::from_iter(owned.chain(claims.iter().map(|claim| claim.index.to_string())));
-        let mut free = Vec::from_iter((0..count).filter(|index| !taken.contains(&index.to_string())));
+        let taken =
+            BTreeSet::from_iter(owned.chain(claims.iter().map(|claim| claim.index.to_string())));
+        let mut free =
+            Vec::from_iter((0..count).filter(|index| !taken.contains(&index.to_string())));
         // In a fixed order, all workers would compete for the same shards.
         free.sort_by_cached_key(|_| random(&self.client));
         free.truncate(share - active.len());
@@ -185,12 +205,18 @@ impl Shards {
     }
 
     /// Claims a shard, runs its handler, and releases it. Returns the index of the shard.
-    async fn own<F>(&self, claim: Claim, member: &str, handler: &impl Fn(Shard) -> F) -> Result<usize, Error>
+    async fn own<F>(
+        &self,
+        claim: Claim,
+        member: &str,
+        handler: &impl Fn(Shard) -> F,
+    ) -> Result<usize, Error>
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let index = claim.index;
-        let election = Election::new(&self.client, format!("{}{index}", self.prefix), member)?.ttl(self.ttl);
+        let election =
+            Election::new(&self.client, format!("{}{index}", self.prefix), member)?.ttl(self.ttl);
         let turn = self.requests.acquire().await;
         if claim.stop.initialized() {
             return Ok(index);
@@ -203,14 +229,20 @@ impl Shards {
                 let lease = name.lease().id();
                 self.run_handler(&claim, name, handler).await;
                 // If the release fails or gets no turn, the name expires with its lease.
-                if let Ok(_turn) = timeout(self.client.options().timeout, self.requests.acquire()).await {
+                if let Ok(_turn) =
+                    timeout(self.client.options().timeout, self.requests.acquire()).await
+                {
                     let _ = self.client.revoke_lease(lease).await;
                 }
                 RETRY_PAUSE
             }
             Err(error) if matches!(error.refusal(), Some(Refusal::NameTaken { .. })) => RACE_PAUSE,
             Err(error) if may_retry(&error) => {
-                tracing::warn!(shard = %election.name(), %error, "cannot claim a shard yet; retrying");
+                tracing::warn!(
+                    shard = %election.name(),
+                    %error,
+                    "cannot claim a shard yet; retrying"
+                );
                 RETRY_PAUSE
             }
             Err(error) => return Err(error),
@@ -227,7 +259,12 @@ impl Shards {
     {
         let index = claim.index;
         let name = Arc::new(name);
-        let shard = Shard { index, token: name.token(), name: Arc::downgrade(&name), stop: claim.stop.clone() };
+        let shard = Shard {
+            index,
+            token: name.token(),
+            name: Arc::downgrade(&name),
+            stop: claim.stop.clone(),
+        };
         if !shard.is_active() {
             return;
         }
@@ -237,7 +274,10 @@ impl Shards {
             shard.stopping().await;
             loop {
                 sleep(self.ttl).await;
-                tracing::warn!(index, "a shard cannot move until its handler returns; check `Shard::is_active` in it");
+                tracing::warn!(
+                    index,
+                    "a shard cannot move until its handler returns; check `Shard::is_active` in it"
+                );
             }
         };
         tokio::select! {
@@ -248,7 +288,11 @@ impl Shards {
                 task.shutdown().await;
             }
             result = task.join_next() => if shard.is_active() {
-                tracing::warn!(index, ?result, "a handler has ended by itself, and will be started again");
+                tracing::warn!(
+                    index,
+                    ?result,
+                    "a handler has ended by itself, and will be started again"
+                );
             },
             () = report_slow_stop => {}
         }

@@ -50,7 +50,12 @@ impl ChangeLog {
             return None;
         }
         let keys = self.keys.extract_if(.., |key, _| waits(key)).collect::<BTreeMap<_, _>>();
-        let rest = Self { is_watched: self.is_watched, has_changes: !keys.is_empty(), keys, ..Self::default() };
+        let rest = Self {
+            is_watched: self.is_watched,
+            has_changes: !keys.is_empty(),
+            keys,
+            ..Self::default()
+        };
         Some(std::mem::replace(self, rest))
     }
 }

@@ -90,7 +90,12 @@ impl MapCharges {
         }
     }
 
-    pub fn set_lease(&mut self, lease: &LeaseId, state: LeaseState, credential: Option<CredentialName>) {
+    pub fn set_lease(
+        &mut self,
+        lease: &LeaseId,
+        state: LeaseState,
+        credential: Option<CredentialName>,
+    ) {
         self.change_lease(lease, |charge| {
             charge.state = state;
             charge.credential = credential;
@@ -102,11 +107,15 @@ impl MapCharges {
         let old = charge.clone();
         change(charge);
         match charge.state {
-            LeaseState::Live => self.ledger.replace(&charge.credential, LeaseUsage::default(), charge.usage()),
+            LeaseState::Live => {
+                self.ledger.replace(&charge.credential, LeaseUsage::default(), charge.usage())
+            }
             LeaseState::Hidden | LeaseState::Absent => self.garbage += charge.usage().bytes,
         }
         match old.state {
-            LeaseState::Live => self.ledger.replace(&old.credential, old.usage(), LeaseUsage::default()),
+            LeaseState::Live => {
+                self.ledger.replace(&old.credential, old.usage(), LeaseUsage::default())
+            }
             LeaseState::Hidden | LeaseState::Absent => self.garbage -= old.usage().bytes,
         }
         if *charge == LeaseCharge::ABSENT {

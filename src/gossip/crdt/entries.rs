@@ -40,7 +40,8 @@ impl GrantSlot {
 
     /// Returns the best-ranked hidden grant of another holder.
     pub fn hidden(&self, visibility: &Visibility, holder: &Holder) -> Option<&CurrentGrant> {
-        let is_hidden = |held: &&CurrentGrant| visibility.hides(&held.grant) && held.grant.holder != *holder;
+        let is_hidden =
+            |held: &&CurrentGrant| visibility.hides(&held.grant) && held.grant.holder != *holder;
         visibility.best(self.held.iter().filter(is_hidden))
     }
 
@@ -57,21 +58,29 @@ impl GrantSlot {
     /// Makes the entry that is shown now the counted one.
     pub(super) fn recount(&mut self, visibility: &Visibility) {
         let place = |grant: &CurrentGrant| {
-            self.held.iter().position(|held| held.grant.id == grant.grant.id).expect("it is of this slot") as u32
+            self.held
+                .iter()
+                .position(|held| held.grant.id == grant.grant.id)
+                .expect("it is of this slot") as u32
         };
         let shown = ShownEntry::of(self, visibility);
-        self.counted = shown.map(|shown| CountedEntry { best: place(shown.best), newest: place(shown.newest()) });
+        self.counted = shown
+            .map(|shown| CountedEntry { best: place(shown.best), newest: place(shown.newest()) });
     }
 
     /// Returns the grants with a lease, but for those behind another holder's counted grant.
     pub(super) fn unbeaten(&self) -> Vec<Arc<Grant>> {
         let winner = self.counted().map(|held| &held.grant.holder);
         let leased = self.held.iter().map(|held| &held.grant).filter(|grant| grant.lease.is_some());
-        leased.filter(|grant| winner.is_none_or(|winner| *winner == grant.holder)).cloned().collect()
+        leased
+            .filter(|grant| winner.is_none_or(|winner| *winner == grant.holder))
+            .cloned()
+            .collect()
     }
 
     pub(super) fn is_contested(&self) -> bool {
-        self.held.len() > 1 && self.held[1..].iter().any(|held| held.grant.holder != self.held[0].grant.holder)
+        self.held.len() > 1
+            && self.held[1..].iter().any(|held| held.grant.holder != self.held[0].grant.holder)
     }
 }
 
@@ -88,8 +97,9 @@ pub struct ShownEntry<'a> {
 impl<'a> ShownEntry<'a> {
     pub fn of(slot: &'a GrantSlot, visibility: &Visibility) -> Option<Self> {
         let best = slot.shown(visibility)?;
-        let is_sibling =
-            |held: &&CurrentGrant| held.grant.holder == best.grant.holder && visibility.counts(&held.grant);
+        let is_sibling = |held: &&CurrentGrant| {
+            held.grant.holder == best.grant.holder && visibility.counts(&held.grant)
+        };
         let siblings = match slot.all() {
             [only] => vec![only],
             all => all.iter().filter(is_sibling).collect(),

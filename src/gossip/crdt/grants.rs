@@ -144,12 +144,19 @@ impl GrantTable {
 
     /// Returns the grants that are bound to a lease, after the one that a [cursor](lease::cursor)
     /// names.
-    pub fn bound_after(&self, lease: &LeaseId, cursor: Option<&str>) -> impl Iterator<Item = &CurrentGrant> {
+    pub fn bound_after(
+        &self,
+        lease: &LeaseId,
+        cursor: Option<&str>,
+    ) -> impl Iterator<Item = &CurrentGrant> {
         let least = OpId { run: Run { node: 0, bits: 0 }, number: 0 };
         let first = cursor.and_then(lease::first_after).map(|holder| (holder, least));
         let first = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
-        let bound = self.by_lease.get(lease).map(|bound| bound.all.range((first, Bound::Unbounded)));
-        let is_after = move |holder| cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true));
+        let bound =
+            self.by_lease.get(lease).map(|bound| bound.all.range((first, Bound::Unbounded)));
+        let is_after = move |holder| {
+            cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true))
+        };
         let bound = bound.into_iter().flatten().skip_while(move |(holder, _)| !is_after(holder));
         bound.filter_map(|(_, id)| self.current(*id))
     }
@@ -167,10 +174,18 @@ impl GrantTable {
     /// Adds a grant, which must not be there.
     pub fn insert(&mut self, held: CurrentGrant) {
         let grant = Arc::clone(&held.grant);
-        let former = self.by_run.entry(grant.id.run).or_default().insert(grant.id.number, Arc::clone(&grant));
+        let former = self
+            .by_run
+            .entry(grant.id.run)
+            .or_default()
+            .insert(grant.id.number, Arc::clone(&grant));
         assert!(former.is_none(), "a grant is added once");
         if let Some(lease) = &grant.lease {
-            self.by_lease.entry(lease.clone()).or_default().all.insert((grant.holder.clone(), grant.id));
+            self.by_lease
+                .entry(lease.clone())
+                .or_default()
+                .all
+                .insert((grant.holder.clone(), grant.id));
             if self.visibility.lease(lease) == LeaseState::Absent {
                 self.orphaned.entry(lease.clone()).or_default();
             }
@@ -201,7 +216,9 @@ impl GrantTable {
             }
         }
         self.change_slot(&grant.holder, |slot, charges| {
-            slot.held.extract_if(.., |held| held.grant.id == id).for_each(|held| charges.remove_grant(&held));
+            slot.held
+                .extract_if(.., |held| held.grant.id == id)
+                .for_each(|held| charges.remove_grant(&held));
         });
         true
     }
@@ -254,7 +271,10 @@ impl GrantTable {
         while self.budget != Some(0)
             && let Some((lease, after)) = self.stale_leases.pop_first()
         {
-            let next = self.by_lease.get(&lease).and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
+            let next = self
+                .by_lease
+                .get(&lease)
+                .and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
             let Some(next) = next.cloned() else { continue };
             self.change_slot(&next.0, |_, _| {});
             self.stale_leases.insert(lease, Bound::Excluded(next));
@@ -266,7 +286,9 @@ impl GrantTable {
     /// step: a rival that comes and goes within one step was never shown, and ends nobody.
     pub fn take_changes(&mut self, is_end_of_step: bool) -> Option<ChangeLog> {
         self.change_log.take(|key| match key {
-            GrantKey::Name(name) => !is_end_of_step && self.names.get(name).is_some_and(GrantSlot::is_contested),
+            GrantKey::Name(name) => {
+                !is_end_of_step && self.names.get(name).is_some_and(GrantSlot::is_contested)
+            }
             GrantKey::Member(..) => false,
         })
     }
@@ -283,13 +305,21 @@ impl GrantTable {
 
     /// Changes the slot of a key, and with it the totals, the digests and the contested names. No
     /// entry changes anywhere else, so the change log misses nothing (protocol A10).
-    fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot, &mut MapCharges)) {
+    fn change_slot(
+        &mut self,
+        holder: &Holder,
+        change: impl FnOnce(&mut GrantSlot, &mut MapCharges),
+    ) {
         let former_payer = self.group_payer(holder);
         let slot = match holder {
             Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
-            Holder::Member(group, member) => {
-                self.groups.entry(group.clone()).or_default().slots.entry(member.clone()).or_default()
-            }
+            Holder::Member(group, member) => self
+                .groups
+                .entry(group.clone())
+                .or_default()
+                .slots
+                .entry(member.clone())
+                .or_default(),
         };
         self.change_log.note_key(holder, || slot.counted_entry());
         let before = slot.counted().map(fingerprint);
@@ -313,8 +343,12 @@ impl GrantTable {
         match holder {
             _ if !is_empty => {}
             Holder::Owner(name, _) => drop(self.names.remove(name)),
-            Holder::Member(group, _) if self.groups[group].slots.len() == 1 => drop(self.groups.remove(group)),
-            Holder::Member(group, member) => drop(self.groups.get_mut(group).map(|all| all.slots.remove(member))),
+            Holder::Member(group, _) if self.groups[group].slots.len() == 1 => {
+                drop(self.groups.remove(group))
+            }
+            Holder::Member(group, member) => {
+                drop(self.groups.get_mut(group).map(|all| all.slots.remove(member)))
+            }
         }
     }
 
@@ -324,8 +358,15 @@ impl GrantTable {
     }
 
     /// Notes a change of a key, by the fingerprints of what the key showed before and after.
-    fn count(&mut self, key: &Holder, before: Option<u128>, after: Option<u128>, is_contested: bool) {
-        let update = |sum: &mut u64| *sum = *sum + u64::from(after.is_some()) - u64::from(before.is_some());
+    fn count(
+        &mut self,
+        key: &Holder,
+        before: Option<u128>,
+        after: Option<u128>,
+        is_contested: bool,
+    ) {
+        let update =
+            |sum: &mut u64| *sum = *sum + u64::from(after.is_some()) - u64::from(before.is_some());
         match key {
             Holder::Owner(name, _) => {
                 update(&mut self.totals.names);
@@ -333,10 +374,14 @@ impl GrantTable {
             }
             Holder::Member(group, _) => {
                 update(&mut self.totals.members);
-                self.groups.get_mut(group).into_iter().for_each(|members| update(&mut members.shown));
+                self.groups
+                    .get_mut(group)
+                    .into_iter()
+                    .for_each(|members| update(&mut members.shown));
             }
         }
-        self.totals.digest = self.totals.digest.wrapping_add(after.unwrap_or(0)).wrapping_sub(before.unwrap_or(0));
+        self.totals.digest =
+            self.totals.digest.wrapping_add(after.unwrap_or(0)).wrapping_sub(before.unwrap_or(0));
     }
 }
 
@@ -353,38 +398,74 @@ impl GrantTable {
     /// Panics if a rule that is listed above the type is broken. Visits every grant.
     pub(super) fn assert_invariants(&self) {
         let grants = || self.slots().flat_map(GrantSlot::all).map(|held| &held.grant);
-        let is_indexed = |grant: &Arc<Grant>| self.get(grant.id).is_some_and(|known| Arc::ptr_eq(known, grant));
-        assert!(grants().count() == self.len() && grants().all(is_indexed), "keys and runs have the same grants");
-        let mut changed = self.slots().flat_map(GrantSlot::all).filter(|held| held.change.is_some());
+        let is_indexed =
+            |grant: &Arc<Grant>| self.get(grant.id).is_some_and(|known| Arc::ptr_eq(known, grant));
+        assert!(
+            grants().count() == self.len() && grants().all(is_indexed),
+            "keys and runs have the same grants"
+        );
+        let mut changed =
+            self.slots().flat_map(GrantSlot::all).filter(|held| held.change.is_some());
         assert!(changed.all(|held| held.grant.meta == Meta::empty()), "a replaced meta is freed");
-        let leased = grants().filter_map(|grant| Some((grant.lease.as_ref()?, grant.id))).collect::<BTreeSet<_>>();
-        let bound = self.by_lease.iter().flat_map(|(lease, bound)| bound.all.iter().map(move |(_, id)| (lease, *id)));
+        let leased = grants()
+            .filter_map(|grant| Some((grant.lease.as_ref()?, grant.id)))
+            .collect::<BTreeSet<_>>();
+        let bound = self
+            .by_lease
+            .iter()
+            .flat_map(|(lease, bound)| bound.all.iter().map(move |(_, id)| (lease, *id)));
         assert_eq!(leased, bound.collect(), "keys and leases have the same grants");
         let has_empty_part = self.slots().any(|slot| slot.held.is_empty())
             || self.groups.values().any(|members| members.slots.is_empty())
             || self.by_run.values().any(BTreeMap::is_empty)
             || self.by_lease.values().any(|bound| bound.all.is_empty());
         assert!(!has_empty_part, "no index has an empty part");
-        let orphaned = self.by_lease.keys().filter(|lease| self.visibility.lease(lease) == LeaseState::Absent);
-        assert!(orphaned.eq(self.orphaned.keys()), "the leases with grants and without timers are orphaned");
-        assert!(self.revoked.keys().all(|lease| self.orphaned.contains_key(lease)), "a revoked lease is orphaned");
+        let orphaned =
+            self.by_lease.keys().filter(|lease| self.visibility.lease(lease) == LeaseState::Absent);
+        assert!(
+            orphaned.eq(self.orphaned.keys()),
+            "the leases with grants and without timers are orphaned"
+        );
+        assert!(
+            self.revoked.keys().all(|lease| self.orphaned.contains_key(lease)),
+            "a revoked lease is orphaned"
+        );
         self.assert_counts();
     }
 
     fn assert_counts(&self) {
         let is_current = |slot: &GrantSlot| slot.counted() == slot.shown(&self.visibility);
-        assert!(self.is_stale() || self.slots().all(is_current), "the counted entries are the shown ones");
-        let counted = |members: &GroupMembers| members.slots.values().filter_map(GrantSlot::counted).count() as u64;
-        assert!(self.groups.values().all(|members| members.shown == counted(members)), "each group knows its size");
+        assert!(
+            self.is_stale() || self.slots().all(is_current),
+            "the counted entries are the shown ones"
+        );
+        let counted = |members: &GroupMembers| {
+            members.slots.values().filter_map(GrantSlot::counted).count() as u64
+        };
+        assert!(
+            self.groups.values().all(|members| members.shown == counted(members)),
+            "each group knows its size"
+        );
         let totals = ShownTotals {
             names: self.names.values().filter_map(GrantSlot::counted).count() as u64,
             members: self.groups.values().map(counted).sum(),
-            digest: self.slots().filter_map(GrantSlot::counted).map(fingerprint).fold(0, u128::wrapping_add),
+            digest: self
+                .slots()
+                .filter_map(GrantSlot::counted)
+                .map(fingerprint)
+                .fold(0, u128::wrapping_add),
         };
         assert_eq!(self.totals, totals, "the totals are those of a fresh count");
-        let unbeaten = self.slots().flat_map(GrantSlot::unbeaten).map(|grant| grant.id).collect::<BTreeSet<_>>();
+        let unbeaten = self
+            .slots()
+            .flat_map(GrantSlot::unbeaten)
+            .map(|grant| grant.id)
+            .collect::<BTreeSet<_>>();
         for (lease, bound) in &self.by_lease {
-            let held = self.bound_to(lease).filter(|id| unbeaten.contains(id)).filter_map(|id| self.get(id));
+            let held = self
+                .bound_to(lease)
+                .filter(|id| unbeaten.contains(id))
+                .filter_map(|id| self.get(id));
             let digest = held.map(|grant| Token::Ap(grant.token())).collect::<TokenDigest>();
             assert_eq!(bound.digest, digest, "the digest of a lease is that of a fresh count");
         }

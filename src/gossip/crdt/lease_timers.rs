@@ -35,7 +35,9 @@ impl LeaseTimer {
 
     /// Returns about how many bytes the timer takes in a message.
     pub fn weight(&self) -> usize {
-        self.lease.as_str().len() + self.credential.as_ref().map_or(0, |name| name.as_str().len()) + 3 * ID_LEN
+        self.lease.as_str().len()
+            + self.credential.as_ref().map_or(0, |name| name.as_str().len())
+            + 3 * ID_LEN
     }
 }
 
@@ -82,7 +84,12 @@ impl TimerTable {
         of_run.by_number.insert(number, Arc::clone(&timer));
         of_run.by_ttl.insert((timer.ttl_ms, number));
         if let Some(credential) = &timer.credential {
-            *self.by_credential.entry(credential.clone()).or_default().entry(timer.lease.clone()).or_default() += 1;
+            *self
+                .by_credential
+                .entry(credential.clone())
+                .or_default()
+                .entry(timer.lease.clone())
+                .or_default() += 1;
         }
         let of_lease = self.by_lease.entry(timer.lease.clone()).or_default();
         of_lease.push(timer);
@@ -98,12 +105,14 @@ impl TimerTable {
         if of_run.by_number.is_empty() {
             self.by_run.remove(&id.run);
         }
-        if let Some(leases) = timer.credential.as_ref().and_then(|credential| self.by_credential.get_mut(credential))
+        if let Some(leases) =
+            timer.credential.as_ref().and_then(|credential| self.by_credential.get_mut(credential))
             && let Some(count @ 2..) = leases.remove(&timer.lease)
         {
             leases.insert(timer.lease.clone(), count - 1);
         }
-        let of_lease = self.by_lease.get_mut(&timer.lease).expect("both indexes have the same timers");
+        let of_lease =
+            self.by_lease.get_mut(&timer.lease).expect("both indexes have the same timers");
         of_lease.retain(|timer| timer.id != id);
         if of_lease.is_empty() {
             self.by_lease.remove(&timer.lease);
@@ -136,9 +145,15 @@ impl TimerTable {
     }
 
     /// Returns the leases of a page, of all credentials or of one.
-    pub fn page<'a>(&'a self, page: &'a Page, of: Option<&CredentialName>) -> impl Iterator<Item = &'a LeaseId> {
+    pub fn page<'a>(
+        &'a self,
+        page: &'a Page,
+        of: Option<&CredentialName>,
+    ) -> impl Iterator<Item = &'a LeaseId> {
         let all = of.is_none().then(|| page.of(&self.by_lease).map(|(lease, _)| lease));
-        let own = of.and_then(|of| self.by_credential.get(of)).map(|own| page.of(own).map(|(lease, _)| lease));
+        let own = of
+            .and_then(|of| self.by_credential.get(of))
+            .map(|own| page.of(own).map(|(lease, _)| lease));
         all.into_iter().flatten().chain(own.into_iter().flatten())
     }
 
@@ -189,14 +204,20 @@ impl TimerTable {
         // The threshold is set without timers too, for those that arrive later.
         let none = TimersOfRun::default();
         let timers = self.by_run.get(&run).unwrap_or(&none);
-        let between = timers.by_ttl.range((Excluded(former.min(wanted)), Included(former.max(wanted)))).copied();
+        let between = timers
+            .by_ttl
+            .range((Excluded(former.min(wanted)), Included(former.max(wanted))))
+            .copied();
         let changed: Vec<_> = match wanted > former {
             true => between.take(VIEW_LEN_MAX).collect(),
             false => between.rev().take(VIEW_LEN_MAX).collect(),
         };
         let last = changed.last().filter(|_| changed.len() == VIEW_LEN_MAX);
-        let next = last.map_or(wanted, |(ttl_ms, number)| (*ttl_ms, number.saturating_sub((wanted < former).into())));
-        let leases = changed.iter().map(|(_, number)| timers.by_number[number].lease.clone()).collect();
+        let next = last.map_or(wanted, |(ttl_ms, number)| {
+            (*ttl_ms, number.saturating_sub((wanted < former).into()))
+        });
+        let leases =
+            changed.iter().map(|(_, number)| timers.by_number[number].lease.clone()).collect();
         self.hidden_upto.insert(run, next);
         (leases, next == wanted)
     }

@@ -192,7 +192,12 @@ impl LossRecords {
     }
 
     /// Adds the records of another node, but for those that were here and were forgotten.
-    pub fn merge(&mut self, records: Vec<LossRecord>, early_acks: Vec<EarlyAck>, version: &VersionVector) {
+    pub fn merge(
+        &mut self,
+        records: Vec<LossRecord>,
+        early_acks: Vec<EarlyAck>,
+        version: &VersionVector,
+    ) {
         for record in records {
             if self.by_loser.contains_key(&record.loser()) || !version.covers(record.stamp.id) {
                 self.add(record);

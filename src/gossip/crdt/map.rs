@@ -12,7 +12,9 @@ use super::charges::{GROUP_BYTES, LEASE_BYTES, MapCharges, grant_bytes};
 use super::grants::GrantTable;
 use super::lease_timers::{LeaseState, LeaseTimer, TimerTable};
 use super::losses::{LossRecord, LossRecords};
-use super::operation::{CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
+use super::operation::{
+    CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
+};
 use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
 use super::visibility::Visibility;
 
@@ -69,16 +71,31 @@ impl ReplicatedMap {
     pub(crate) fn assert_invariants(&self) {
         let leases = self.timers.leases();
         let visibility = &self.grants.visibility;
-        if self.grants.len() + leases.len() + self.awaited().take(CHECKED_LEN_MAX).count() >= CHECKED_LEN_MAX {
+        if self.grants.len() + leases.len() + self.awaited().take(CHECKED_LEN_MAX).count()
+            >= CHECKED_LEN_MAX
+        {
             return;
         }
         self.grants.assert_invariants();
         let is_current = |lease| visibility.lease(lease) == self.timers.state(lease);
-        assert!(visibility.lease_count() == leases.len() && leases.keys().all(is_current), "grants follow timers");
+        assert!(
+            visibility.lease_count() == leases.len() && leases.keys().all(is_current),
+            "grants follow timers"
+        );
         let live = leases.keys().filter(|lease| self.timers.state(lease) == LeaseState::Live);
-        assert_eq!(visibility.live_count(), live.count(), "the number of live leases is that of a fresh count");
-        assert!(self.awaited().all(|id| !self.version.covers(id)), "nothing waits for an applied operation");
-        assert!(self.early_removes.iter().all(|id| self.grants.get(*id).is_none()), "a removed grant stays out");
+        assert_eq!(
+            visibility.live_count(),
+            live.count(),
+            "the number of live leases is that of a fresh count"
+        );
+        assert!(
+            self.awaited().all(|id| !self.version.covers(id)),
+            "nothing waits for an applied operation"
+        );
+        assert!(
+            self.early_removes.iter().all(|id| self.grants.get(*id).is_none()),
+            "a removed grant stays out"
+        );
 
         let mut charges = MapCharges::default();
         self.grants.slots().flat_map(|slot| slot.all()).for_each(|held| charges.add_grant(held));
@@ -187,10 +204,14 @@ impl ReplicatedMap {
                 timers.iter().for_each(|timer| self.remove(*timer));
             }
             Operation::EndTimers { timers, reason: TimerEnd::Revoked { grants }, .. } => {
-                let leases = timers.iter().filter_map(|id| self.timers.get(*id)).map(|timer| timer.lease.clone());
+                let leases = timers
+                    .iter()
+                    .filter_map(|id| self.timers.get(*id))
+                    .map(|timer| timer.lease.clone());
                 let leases = leases.collect::<Vec<_>>();
                 grants.iter().chain(timers).for_each(|removed| self.remove(*removed));
-                let left = leases.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
+                let left =
+                    leases.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
                 self.grants.revoked.extend(left.map(|lease| (lease, id.run)));
             }
             Operation::Acknowledge { stamp, loser, record } => {
@@ -232,7 +253,11 @@ impl ReplicatedMap {
 
     /// Returns the operations that have not arrived, and that others have ended or changed.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = OpId> {
-        self.early_removes.iter().chain(self.early_unseen.keys()).chain(self.early_metas.keys()).copied()
+        self.early_removes
+            .iter()
+            .chain(self.early_unseen.keys())
+            .chain(self.early_metas.keys())
+            .copied()
     }
 
     /// Forgets what waits for an operation that will never arrive.
@@ -252,7 +277,10 @@ impl ReplicatedMap {
             && let Some(timer) = self.timers.remove(id)
         {
             self.update_lease(&timer.lease);
-            self.grants.orphaned.entry(timer.lease.clone()).and_modify(|origin| *origin = Some(timer.origin.id));
+            self.grants
+                .orphaned
+                .entry(timer.lease.clone())
+                .and_modify(|origin| *origin = Some(timer.origin.id));
         }
     }
 
@@ -265,7 +293,8 @@ impl ReplicatedMap {
     pub(super) fn add_early_timer(&mut self, timer: Arc<LeaseTimer>) {
         // A merged page that lacks the timer has ended it. A page that is still to come will do so.
         let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
-        let has_arrived = self.version.covers(timer.id) || (is_page_merged && self.merging.covers(timer.id));
+        let has_arrived =
+            self.version.covers(timer.id) || (is_page_merged && self.merging.covers(timer.id));
         if !has_arrived && !self.early_removes.contains(&timer.id) {
             self.add_timer(timer);
         }

@@ -177,7 +177,10 @@ impl Defeat {
     /// Returns about how many bytes the conflict record takes in a message.
     pub fn weight(&self) -> usize {
         let owners = self.loser.0.as_str().len() + self.winner.0.as_str().len();
-        self.name.as_str().len() + owners + self.lease.as_ref().map_or(0, |lease| lease.as_str().len()) + 4 * ID_LEN
+        self.name.as_str().len()
+            + owners
+            + self.lease.as_ref().map_or(0, |lease| lease.as_str().len())
+            + 4 * ID_LEN
     }
 }
 
@@ -248,7 +251,9 @@ impl Operation {
     pub fn cost(&self) -> usize {
         let removed = match self {
             Operation::Remove { grants, .. } => grants.len(),
-            Operation::EndTimers { timers, reason: TimerEnd::Revoked { grants }, .. } => timers.len() + grants.len(),
+            Operation::EndTimers { timers, reason: TimerEnd::Revoked { grants }, .. } => {
+                timers.len() + grants.len()
+            }
             Operation::EndTimers { timers, .. } => timers.len(),
             _ => 0,
         };

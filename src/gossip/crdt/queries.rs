@@ -10,29 +10,43 @@ use super::grants::GrantTable;
 /// Answers a query from these grants. Queries for leases are answered elsewhere.
 pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer {
     let shown = |slot| {
-        let hidden = || include_hidden.then(|| ShownEntry::of_hidden(slot, &grants.visibility)).flatten();
+        let hidden =
+            || include_hidden.then(|| ShownEntry::of_hidden(slot, &grants.visibility)).flatten();
         ShownEntry::of(slot, &grants.visibility).or_else(hidden)
     };
     let entry = |slot| shown(slot).map(|shown| shown.entry());
     match query {
         Query::Whereis { name, token } => found(grants.names().get(name).and_then(shown), *token),
-        Query::Membership { group, member, token } => {
-            found(grants.groups().get(group).and_then(|members| members.slots.get(member)).and_then(shown), *token)
-        }
-        Query::Names { page } => {
-            Answer::entries(page.of(grants.names()).map(|(name, slot)| (name, entry(slot))), page.limit)
-        }
+        Query::Membership { group, member, token } => found(
+            grants
+                .groups()
+                .get(group)
+                .and_then(|members| members.slots.get(member))
+                .and_then(shown),
+            *token,
+        ),
+        Query::Names { page } => Answer::entries(
+            page.of(grants.names()).map(|(name, slot)| (name, entry(slot))),
+            page.limit,
+        ),
         Query::Members { group, page, node } => {
             let nobody = BTreeMap::new();
             let slots = grants.groups().get(group).map_or(&nobody, |members| &members.slots);
             let is_wanted = |entry: &Entry| node.is_none_or(|node| node == entry.node);
-            Answer::entries(page.of(slots).map(|(member, slot)| (member, entry(slot).filter(is_wanted))), page.limit)
+            Answer::entries(
+                page.of(slots).map(|(member, slot)| (member, entry(slot).filter(is_wanted))),
+                page.limit,
+            )
         }
         Query::Lease { .. } => Answer::Refused(Refusal::LeaseUnknown),
         Query::Leases { .. } => Answer::Leases { leases: Vec::new(), next: None },
         Query::Groups { page } => {
-            let count = |group: &Group, count| (count > 0).then(|| GroupCount { group: group.clone(), count });
-            let counts = page.of(grants.groups()).map(|(group, members)| (group, count(group, members.shown)));
+            let count = |group: &Group, count| {
+                (count > 0).then(|| GroupCount { group: group.clone(), count })
+            };
+            let counts = page
+                .of(grants.groups())
+                .map(|(group, members)| (group, count(group, members.shown)));
             let (groups, next) = cut_page(counts, page.limit, |_| 0);
             Answer::Groups { groups, next }
         }
@@ -43,7 +57,9 @@ fn found(shown: Option<ShownEntry>, token: Option<Token>) -> Answer {
     match (shown, token) {
         (Some(shown), None) => Answer::Entry(shown.entry()),
         (Some(shown), Some(Token::Ap(token))) if shown.has(&token) => Answer::Entry(shown.entry()),
-        (shown, Some(_)) => Answer::Refused(Refusal::TokenStale { current: shown.map(|shown| shown.entry()) }),
+        (shown, Some(_)) => {
+            Answer::Refused(Refusal::TokenStale { current: shown.map(|shown| shown.entry()) })
+        }
         (None, None) => Answer::Refused(Refusal::NotFound),
     }
 }

@@ -79,7 +79,10 @@ impl StateItem<'_> {
 
 /// Sending.
 impl ReplicatedMap {
-    fn items_after(&self, after: Option<&StateKey>) -> impl Iterator<Item = (StateKey, StateItem<'_>)> {
+    fn items_after(
+        &self,
+        after: Option<&StateKey>,
+    ) -> impl Iterator<Item = (StateKey, StateItem<'_>)> {
         // None: the table comes before the place.
         let leases = match after {
             None => Some(Unbounded),
@@ -102,29 +105,52 @@ impl ReplicatedMap {
         };
         let groups = (last.map_or(Unbounded, |(group, _)| Included(group)), Unbounded);
 
-        let leases = leases.into_iter().flat_map(|from| self.timers.leases().range::<LeaseId, _>((from, Unbounded)));
-        let leases = leases.map(|(lease, timers)| (StateKey::Lease(lease.clone()), StateItem::Timers(timers)));
-        let losers = losers.into_iter().flat_map(|from| self.records.all().range::<OpId, _>((from, Unbounded)));
-        let losers = losers.map(|(loser, record)| (StateKey::Loser(*loser), StateItem::Record(record)));
-        let names = names.into_iter().flat_map(|from| self.grants.names().range::<Name, _>((from, Unbounded)));
-        let names = names.map(|(name, slot)| (StateKey::Name(name.clone()), StateItem::Grants(slot.all())));
-        let members = self.grants.groups().range::<Group, _>(groups).flat_map(move |(group, members)| {
-            let from = last.filter(|(last, _)| *last == group).map_or(Unbounded, |(_, member)| Excluded(member));
-            let members = members.slots.range::<Member, _>((from, Unbounded));
-            members
-                .map(|(member, slot)| (StateKey::Member(group.clone(), member.clone()), StateItem::Grants(slot.all())))
-        });
+        let leases = leases
+            .into_iter()
+            .flat_map(|from| self.timers.leases().range::<LeaseId, _>((from, Unbounded)));
+        let leases = leases
+            .map(|(lease, timers)| (StateKey::Lease(lease.clone()), StateItem::Timers(timers)));
+        let losers = losers
+            .into_iter()
+            .flat_map(|from| self.records.all().range::<OpId, _>((from, Unbounded)));
+        let losers =
+            losers.map(|(loser, record)| (StateKey::Loser(*loser), StateItem::Record(record)));
+        let names = names
+            .into_iter()
+            .flat_map(|from| self.grants.names().range::<Name, _>((from, Unbounded)));
+        let names =
+            names.map(|(name, slot)| (StateKey::Name(name.clone()), StateItem::Grants(slot.all())));
+        let members =
+            self.grants.groups().range::<Group, _>(groups).flat_map(move |(group, members)| {
+                let from = last
+                    .filter(|(last, _)| *last == group)
+                    .map_or(Unbounded, |(_, member)| Excluded(member));
+                let members = members.slots.range::<Member, _>((from, Unbounded));
+                members.map(|(member, slot)| {
+                    (StateKey::Member(group.clone(), member.clone()), StateItem::Grants(slot.all()))
+                })
+            });
         leases.chain(losers).chain(names).chain(members)
     }
 
     /// Returns a page of the state for a node with this version vector: the keys after this one,
     /// about so many bytes of them.
-    pub(crate) fn page_for(&self, receiver: &VersionVector, after: Option<StateKey>, bytes_max: usize) -> MapDelta {
-        let mut page = MapDelta { version: self.version.clone(), receiver: receiver.clone(), ..MapDelta::default() };
+    pub(crate) fn page_for(
+        &self,
+        receiver: &VersionVector,
+        after: Option<StateKey>,
+        bytes_max: usize,
+    ) -> MapDelta {
+        let mut page = MapDelta {
+            version: self.version.clone(),
+            receiver: receiver.clone(),
+            ..MapDelta::default()
+        };
         if after.is_none() {
             page.early_removes = self.early_removes.iter().copied().collect();
             page.early_unseen = self.early_unseen.values().flatten().cloned().collect();
-            page.early_metas = self.early_metas.iter().map(|(id, change)| (*id, change.clone())).collect();
+            page.early_metas =
+                self.early_metas.iter().map(|(id, change)| (*id, change.clone())).collect();
             page.early_acks = self.records.early_acks.values().copied().collect();
             page.closed = self.closed.0.clone().into_iter().collect();
         }
@@ -160,7 +186,9 @@ impl ReplicatedMap {
                             return;
                         }
                         add_known(id);
-                        if let Some(change) = change.filter(|change| !receiver.covers(change.stamp.id)) {
+                        if let Some(change) =
+                            change.filter(|change| !receiver.covers(change.stamp.id))
+                        {
                             bytes += change.meta.size();
                             page.metas.push((id, change.clone()));
                         }
@@ -209,11 +237,22 @@ impl ReplicatedMap {
         };
         // New grants stay with the removals of their keys, or the two would look like a conflict.
         let fresh = page.fresh.extract_if(.., |(grant, _)| key(grant) > last).collect();
-        let timers = page.timers.extract_if(.., |timer| StateKey::Lease(timer.lease.clone()) > last).collect();
+        let timers = page
+            .timers
+            .extract_if(.., |timer| StateKey::Lease(timer.lease.clone()) > last)
+            .collect();
         let version = page.version.clone();
         let known = page.known.clone();
         let upto = page.upto.replace(last.clone());
-        Some(MapDelta { version, after: Some(last), upto, fresh, timers, known, ..MapDelta::default() })
+        Some(MapDelta {
+            version,
+            after: Some(last),
+            upto,
+            fresh,
+            timers,
+            known,
+            ..MapDelta::default()
+        })
     }
 
     /// Merges a page. The state counts as applied after
@@ -222,17 +261,32 @@ impl ReplicatedMap {
     /// A grant that the other vector covers and the page lacks was removed there. A grant that this
     /// node's vector does not cover is new.
     pub(crate) fn merge_page(&mut self, page: MapDelta) {
-        let MapDelta { version, receiver: _, after, upto, fresh, timers, known, early_timers, .. } = page;
-        let MapDelta { metas, records, early_removes, early_unseen, early_metas, early_acks, closed, .. } = page;
+        let MapDelta {
+            version, receiver: _, after, upto, fresh, timers, known, early_timers, ..
+        } = page;
+        let MapDelta {
+            metas,
+            records,
+            early_removes,
+            early_unseen,
+            early_metas,
+            early_acks,
+            closed,
+            ..
+        } = page;
         closed.into_iter().for_each(|(stamp, runs)| self.closed.add(stamp, runs));
-        let known =
-            known.iter().flat_map(|(run, numbers)| numbers.iter().map(|number| OpId { run: *run, number: *number }));
-        let theirs = known.chain(fresh.iter().map(|(grant, _)| grant.id)).chain(timers.iter().map(|timer| timer.id));
+        let known = known.iter().flat_map(|(run, numbers)| {
+            numbers.iter().map(|number| OpId { run: *run, number: *number })
+        });
+        let theirs = known
+            .chain(fresh.iter().map(|(grant, _)| grant.id))
+            .chain(timers.iter().map(|timer| timer.id));
         let theirs = theirs.collect::<BTreeSet<_>>();
         let is_in_page = |key: &StateKey| upto.as_ref().is_none_or(|upto| key <= upto);
         let ours = self.items_after(after.as_ref()).take_while(|(key, _)| is_in_page(key));
         let ours = ours.flat_map(|(_, item)| item.ids());
-        let gone = ours.filter(|id| version.covers(*id) && !theirs.contains(id)).collect::<Vec<_>>();
+        let gone =
+            ours.filter(|id| version.covers(*id) && !theirs.contains(id)).collect::<Vec<_>>();
 
         // New timers first: a lease that moved to another node is never without one on the way.
         let timers = timers.into_iter().filter(|timer| version.covers(timer.id));
@@ -240,7 +294,8 @@ impl ReplicatedMap {
         if after.is_none() {
             self.merging = version.clone();
         }
-        self.unmerged_after = if let Some(StateKey::Lease(last)) = upto { Some(last) } else { None };
+        self.unmerged_after =
+            if let Some(StateKey::Lease(last)) = upto { Some(last) } else { None };
         gone.into_iter().for_each(|id| self.take_out(id));
         early_removes.into_iter().for_each(|id| self.remove(id));
         early_unseen.into_iter().for_each(|unseen| self.remove_unseen(unseen));
@@ -260,7 +315,10 @@ impl ReplicatedMap {
                 self.add_early_meta(id, change);
             }
         }
-        let losers = records.iter().map(|record| record.loser()).filter(|loser| self.records.get(*loser).is_none());
+        let losers = records
+            .iter()
+            .map(|record| record.loser())
+            .filter(|loser| self.records.get(*loser).is_none());
         let losers = losers.collect::<Vec<_>>();
         self.records.merge(records, early_acks, &self.version);
         for loser in losers.into_iter().filter(|loser| self.records.get(*loser).is_some()) {

@@ -155,7 +155,8 @@ impl VersionVector {
     pub(crate) fn revision(&self, closed: &ClosedRuns) -> Revision {
         let write = || {
             let short = closed.last_in(self).map(|closed| self.differences_from(closed));
-            let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self)).expect("a version vector always encodes");
+            let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self))
+                .expect("a version vector always encodes");
             Revision::Ap(BASE64URL_NOPAD.encode(&bytes).into())
         };
         self.text.get_or_init(write).clone()
@@ -235,12 +236,14 @@ impl Default for Fingerprint {
 impl Fingerprint {
     pub fn add(&mut self, part: &[u8]) {
         for byte in (part.len() as u32).to_le_bytes().iter().chain(part) {
-            self.0 = (self.0 ^ u128::from(*byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+            self.0 = (self.0 ^ u128::from(*byte))
+                .wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
         }
     }
 
     pub fn finish(self) -> u128 {
-        let mixed = (self.0 ^ (self.0 >> 64)).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+        let mixed =
+            (self.0 ^ (self.0 >> 64)).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
         mixed ^ (mixed >> 61)
     }
 }
@@ -252,7 +255,9 @@ mod tests {
     #[test]
     fn a_version_vector_survives_its_text() {
         let version: VersionVector =
-            [(Run { node: 1, bits: u64::MAX }, 7), (Run { node: 300, bits: 0 }, u64::MAX)].into_iter().collect();
+            [(Run { node: 1, bits: u64::MAX }, 7), (Run { node: 300, bits: 0 }, u64::MAX)]
+                .into_iter()
+                .collect();
         let none = ClosedRuns::default();
         let Revision::Ap(text) = version.revision(&none) else { panic!("an ap revision") };
         assert_eq!(VersionVector::parse(&text), Some(version.clone()));

@@ -55,7 +55,10 @@ impl Visibility {
     }
 
     /// Returns the best of several grants.
-    pub(super) fn best<'a>(&self, held: impl Iterator<Item = &'a CurrentGrant>) -> Option<&'a CurrentGrant> {
+    pub(super) fn best<'a>(
+        &self,
+        held: impl Iterator<Item = &'a CurrentGrant>,
+    ) -> Option<&'a CurrentGrant> {
         flaw! { if let Some(flaw) = self.flaw { return flaw.best(self.policy, held) } }
         held.min_by_key(|held| Rank::of(self.policy, &held.grant))
     }

@@ -9,7 +9,8 @@ use super::world::{SimConfig, World, granted, unregister};
 fn create(world: &mut World, lease: &str, ttl_ms: u64, credential: &str) -> LeaseId {
     let lease = lease.parse::<LeaseId>().unwrap();
     let credential = credential.parse().ok();
-    let created = world.execute(1, Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential });
+    let created =
+        world.execute(1, Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential });
     assert!(matches!(created, Outcome::LeaseCreated { .. }));
     lease
 }
@@ -50,7 +51,9 @@ fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_crede
     let list = |world: &World, after: Option<String>, of: Option<CredentialName>| match world
         .query(2, &Query::Leases { page: Page { after, ..Page::default() }, of })
     {
-        Answer::Leases { leases, next } => (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next),
+        Answer::Leases { leases, next } => {
+            (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
+        }
         other => panic!("{other:?}"),
     };
     let (first, next) = list(&world, None, None);

@@ -28,7 +28,10 @@ fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
         let kept = world.keep(through(round), &lease);
         let begun = world.now_ms;
         if let Err(refusal) = kept {
-            return Err(format!("seed {seed}: round {round} through {}: {refusal:?}", through(round)));
+            return Err(format!(
+                "seed {seed}: round {round} through {}: {refusal:?}",
+                through(round)
+            ));
         }
         while world.now_ms < begun + period_ms {
             world.run(10);
@@ -50,7 +53,10 @@ fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
     let flickers = |flaw| (0..10).filter_map(|seed| bridged(seed, flaw).err()).collect::<Vec<_>>();
     assert_eq!(flickers(None), Vec::<String>::new());
     let flawed = flickers(Some(LeaseFlaw::GoesStraight));
-    assert!(flawed.iter().any(|flicker| flicker.contains("hidden")), "a planted flaw is seen: {flawed:?}");
+    assert!(
+        flawed.iter().any(|flicker| flicker.contains("hidden")),
+        "a planted flaw is seen: {flawed:?}"
+    );
 }
 
 /// Returns three nodes, of which 1 and 2 reach each other only through 3.
@@ -97,7 +103,10 @@ fn a5_the_lease_of_a_former_process_wins_nothing_across_a_bridge() {
         world.losers(2)
     };
     assert!((0..5).all(|seed| losers(seed, None).is_empty()));
-    assert!((0..5).any(|seed| losers(seed, Some(LeaseFlaw::KeepsFormerRun)) == ["new"]), "a planted flaw is seen");
+    assert!(
+        (0..5).any(|seed| losers(seed, Some(LeaseFlaw::KeepsFormerRun)) == ["new"]),
+        "a planted flaw is seen"
+    );
 }
 
 #[test]

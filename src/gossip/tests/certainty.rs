@@ -143,7 +143,10 @@ fn a15_in_a_rolling_restart_every_node_that_serves_is_sure_and_shows_every_lease
                 world.keep(node % 3 + 1, &lease).unwrap();
                 world.run(10);
                 for at in world.serving() {
-                    assert!(is_sure(&world, at) && world.owner(at, "x").is_some(), "node {at}, {passed_ms} ms");
+                    assert!(
+                        is_sure(&world, at) && world.owner(at, "x").is_some(),
+                        "node {at}, {passed_ms} ms"
+                    );
                 }
             }
             assert_eq!(world.serving().len(), 3);

@@ -16,7 +16,8 @@ impl World {
         }
         let (first_node, first) = self.nodes.first_key_value().expect("a node is up");
         let version = first.version();
-        let known = self.made.iter().filter(|(id, _)| version.covers(**id)).map(|(_, operation)| operation);
+        let known =
+            self.made.iter().filter(|(id, _)| version.covers(**id)).map(|(_, operation)| operation);
         let mut standing = BTreeSet::new();
         let mut gone = BTreeSet::new();
         let mut losers = BTreeSet::new();
@@ -45,8 +46,10 @@ impl World {
                 Operation::RemoveUnseen { grant, .. } => {
                     let come = self.made.get(&grant.id);
                     gone.extend(
-                        come.is_some_and(|come| matches!(come, Operation::Add(come) if grant.is(come)))
-                            .then_some(grant.id),
+                        come.is_some_and(
+                            |come| matches!(come, Operation::Add(come) if grant.is(come)),
+                        )
+                        .then_some(grant.id),
                     );
                 }
                 Operation::SetMeta { grant, change } => {
@@ -65,7 +68,8 @@ impl World {
             }
             let snapshot = core.map().snapshot();
             let here = snapshot.fresh.iter().map(|(grant, _)| grant.id);
-            let here = here.chain(snapshot.timers.iter().map(|timer| timer.id)).collect::<BTreeSet<_>>();
+            let here =
+                here.chain(snapshot.timers.iter().map(|timer| timer.id)).collect::<BTreeSet<_>>();
             if let Some(back) = here.difference(&standing).next() {
                 return Err(format!("node {node} shows {back}, which has ended"));
             }
@@ -73,18 +77,28 @@ impl World {
                 return Err(format!("node {node} has lost {lost}"));
             }
             let is_wrong = |id, change: Option<&MetaChange>| change != metas.get(&id).copied();
-            if let Some((grant, _)) = snapshot.fresh.iter().find(|(grant, change)| is_wrong(grant.id, change.as_ref()))
+            if let Some((grant, _)) =
+                snapshot.fresh.iter().find(|(grant, change)| is_wrong(grant.id, change.as_ref()))
             {
                 return Err(format!("node {node} lacks the latest meta of {}", grant.id));
             }
-            let ids = core.conflicts(None, 100_000).into_iter().map(|record| record.id.to_string()).collect::<Vec<_>>();
+            let ids = core
+                .conflicts(None, 100_000)
+                .into_iter()
+                .map(|record| record.id.to_string())
+                .collect::<Vec<_>>();
             if ids.iter().cloned().collect::<BTreeSet<_>>() != losers || ids.len() != losers.len() {
-                return Err(format!("node {node} has {} records for {} losers", ids.len(), losers.len()));
+                return Err(format!(
+                    "node {node} has {} records for {} losers",
+                    ids.len(),
+                    losers.len()
+                ));
             }
             if core.conflicts(None, 100_000) != records {
                 return Err(format!("node {node} has other records"));
             }
-            if self.shown(*node) != self.shown(*first_node) || core.map().grants.totals() != first.map().grants.totals()
+            if self.shown(*node) != self.shown(*first_node)
+                || core.map().grants.totals() != first.map().grants.totals()
             {
                 return Err(format!("node {node} shows something else"));
             }
@@ -95,7 +109,10 @@ impl World {
     /// Returns all entries that a node shows.
     fn shown(&self, node: NodeId) -> Vec<Entry> {
         let grants = &self.nodes[&node].map().grants;
-        let slots = grants.names().values().chain(grants.groups().values().flat_map(|members| members.slots.values()));
+        let slots = grants
+            .names()
+            .values()
+            .chain(grants.groups().values().flat_map(|members| members.slots.values()));
         slots.filter_map(|slot| grants.entry(&slot.all()[0].grant.holder)).collect()
     }
 
@@ -104,7 +121,8 @@ impl World {
         for (node, core) in &self.nodes {
             let grants = &core.map().grants;
             for slot in grants.names().values() {
-                let counted = slot.all().iter().filter(|held| grants.visibility.counts(&held.grant));
+                let counted =
+                    slot.all().iter().filter(|held| grants.visibility.counts(&held.grant));
                 let owners = counted.map(|held| &held.grant.holder).collect::<BTreeSet<_>>();
                 if owners.len() > 1 {
                     return Err(format!("node {node} has several owners: {owners:?}"));

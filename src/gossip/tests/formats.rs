@@ -16,7 +16,9 @@ use crate::crdt::operation::{
 };
 use crate::crdt::state::{MapDelta, StateKey};
 use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
-use crate::message::{Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage};
+use crate::message::{
+    Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
+};
 
 /// Raise this together with the server's constant, whose tests require that version's golden file.
 const PROTOCOL_VERSION: u16 = 2;
@@ -73,9 +75,17 @@ fn operations() -> Vec<(&'static str, Operation)> {
     variants!(Operation {
         Add => Operation::Add(grant()),
         SetMeta => Operation::SetMeta { grant: id(4), change: change(9) },
-        Remove => Operation::Remove { stamp, grants: vec![id(4), id(6)], reason: RemoveReason::LeaseEnded },
+        Remove => Operation::Remove {
+            stamp,
+            grants: vec![id(4), id(6)],
+            reason: RemoveReason::LeaseEnded,
+        },
         StartTimer => Operation::StartTimer(timer(5)),
-        EndTimers => Operation::EndTimers { stamp, timers: vec![id(5)], reason: TimerEnd::Revoked { grants: vec![id(4)] } },
+        EndTimers => Operation::EndTimers {
+            stamp,
+            timers: vec![id(5)],
+            reason: TimerEnd::Revoked { grants: vec![id(4)] },
+        },
         Acknowledge => Operation::Acknowledge { stamp, loser: id(6), record: id(7) },
         RemoveUnseen => Operation::RemoveUnseen { stamp, grant: unseen() },
         CloseRuns => Operation::CloseRuns { stamp, runs: version(8).into() },
@@ -107,16 +117,28 @@ fn state() -> MapDelta {
 fn messages() -> Vec<(&'static str, Message)> {
     let ping = Ping { run: 400, sent_ms: 7_000 };
     let heartbeat = Heartbeat { run: RUN, age_ms: 150, is_direct: true, last: 20 };
-    let removal = Operation::Remove { stamp: stamp(9), grants: vec![id(4)], reason: RemoveReason::Given };
+    let removal =
+        Operation::Remove { stamp: stamp(9), grants: vec![id(4)], reason: RemoveReason::Given };
     let all = operations().into_iter().map(|(_, operation)| operation).collect();
-    let page = OperationsPage { id: 77, version: version(20), operations: all, more: false, is_sure: true, hlc: 2_000 };
+    let page = OperationsPage {
+        id: 77,
+        version: version(20),
+        operations: all,
+        more: false,
+        is_sure: true,
+        hlc: 2_000,
+    };
     variants!(Message {
         Ping => Message::Ping(ping),
         Pong => Message::Pong { ping, is_sure: false, heartbeats: vec![heartbeat] },
         Push => Message::Push { operations: vec![removal] },
         Confirmed => Message::Confirmed { last: id(9) },
         AskApplied => Message::AskApplied { read: Some(77) },
-        Applied => Message::Applied { read: Some(77), version: version(20), side: SideId { nodes: 5, epoch: 6 } },
+        Applied => Message::Applied {
+            read: Some(77),
+            version: version(20),
+            side: SideId { nodes: 5, epoch: 6 },
+        },
         GreetingOfNextVersion => Message::GreetingOfNextVersion,
         Compare => Message::Compare { hash: version(20).hash() },
         Vector => Message::Vector { version: version(20), answer: true },
@@ -129,9 +151,16 @@ fn messages() -> Vec<(&'static str, Message)> {
 #[test]
 fn messages_have_their_golden_bytes() {
     let mut golden = Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
-    let relayed = Envelope { relay: Some(Relay { from: 2, to: 3 }), message: Message::Confirmed { last: id(9) } };
+    let relayed = Envelope {
+        relay: Some(Relay { from: 2, to: 3 }),
+        message: Message::Confirmed { last: id(9) },
+    };
     let straight = messages().into_iter().map(|(label, message)| (label, message.straight()));
-    golden.values(straight.chain([("a relayed message", relayed)]), Envelope::encode, Envelope::decode);
+    golden.values(
+        straight.chain([("a relayed message", relayed)]),
+        Envelope::encode,
+        Envelope::decode,
+    );
     golden.parts(operations());
     golden.parts(variants!(RemoveReason {
         Given => RemoveReason::Given,

@@ -40,7 +40,8 @@ fn a3_entries_stay_if_any_node_has_answered_the_absent_member_or_was_restarted()
     for restarts in [false, true] {
         let (mut world, _) = lease_after_a_cut();
         world.run(100);
-        let pull = Message::Pull { id: 1, version: VersionVector::default(), part: PullPart::Beginning };
+        let pull =
+            Message::Pull { id: 1, version: VersionVector::default(), part: PullPart::Beginning };
         match restarts {
             true => world.restart(2),
             false => world.with(2, |core, now, effects| core.handle(3, None, pull, now, effects)),
@@ -71,7 +72,11 @@ fn a3_only_a_node_with_entries_to_remove_asks_its_peers() {
     world.run(4_000);
     world.askers.clear();
     world.run(5_000);
-    assert_eq!((stored_names(&world, 1), &world.askers), (1, &[].into()), "the entry waits for node 4");
+    assert_eq!(
+        (stored_names(&world, 1), &world.askers),
+        (1, &[].into()),
+        "the entry waits for node 4"
+    );
 }
 
 #[test]
@@ -103,8 +108,11 @@ fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
 fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_run() {
     let mut world = World::new(1, 3, SimConfig::default());
     let run = world.nodes[&1].run();
-    let end = |number| world.execute(2, unregister("x", Some(Token::Ap(OpId { run, number }.token(1)))));
-    let refused = (100..5_100).map(end).filter(|end| matches!(end, Outcome::Refused(Refusal::TokenStale { .. })));
+    let end =
+        |number| world.execute(2, unregister("x", Some(Token::Ap(OpId { run, number }.token(1)))));
+    let refused = (100..5_100)
+        .map(end)
+        .filter(|end| matches!(end, Outcome::Refused(Refusal::TokenStale { .. })));
     assert_eq!(refused.count(), 5_000 - 4_096);
     world.run(12_000);
     assert_eq!(world.nodes[&2].map().awaited().count(), 4_096, "the process lives");
@@ -124,7 +132,9 @@ fn an_operation_whose_predecessor_is_lost_does_not_turn_every_push_into_a_pull()
     granted(world.register(3, "lost", "o"));
     let token = granted(world.register(3, "early", "o")).token;
     let operations = vec![world.made[&world.grant(token).id].clone()];
-    world.with(1, |core, now, effects| core.handle(3, None, Message::Push { operations }, now, effects));
+    world.with(1, |core, now, effects| {
+        core.handle(3, None, Message::Push { operations }, now, effects)
+    });
     world.kill(3);
     world.run(5_000);
     world.pulls.clear();
@@ -135,17 +145,24 @@ fn an_operation_whose_predecessor_is_lost_does_not_turn_every_push_into_a_pull()
 
 fn vectors() -> impl Strategy<Value = VersionVector> {
     let runs = prop::collection::vec((0..6u64, 1..3u64), 0..8);
-    runs.prop_map(|runs| runs.into_iter().map(|(bits, number)| (Run { node: 2, bits }, number)).collect())
+    runs.prop_map(|runs| {
+        runs.into_iter().map(|(bits, number)| (Run { node: 2, bits }, number)).collect()
+    })
 }
 
 proptest! {
     #[test]
-    fn a_revision_expands_to_its_version_vector_whichever_runs_are_closed(mut version in vectors(), list in vectors(), last in 0..2u64) {
+    fn a_revision_expands_to_its_version_vector_whichever_runs_are_closed(
+        mut version in vectors(),
+        list in vectors(),
+        last in 0..2u64,
+    ) {
         let id = OpId { run: Run { node: 1, bits: 1 }, number: 1 };
         let mut closed = ClosedRuns::default();
         closed.add(Stamp { hlc: 1, id }, list.into());
         version.raise(id.run, last);
-        let read = closed.expand(&VersionVector::parse(&version.revision(&closed).to_string()).unwrap());
+        let read =
+            closed.expand(&VersionVector::parse(&version.revision(&closed).to_string()).unwrap());
         prop_assert!(read.covers_all(&version) && version.covers_all(&read));
     }
 }

@@ -17,7 +17,9 @@ use crate::crdt::operation::{
 use crate::crdt::state::{MapDelta, StateKey};
 use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 use crate::effects::Effect;
-use crate::message::{Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage};
+use crate::message::{
+    Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
+};
 
 const LIAR: NodeId = 3;
 
@@ -72,7 +74,10 @@ impl Liar<'_> {
         let who = self.rng.random_range(0..3);
         match key {
             0 => Holder::Member("g".parse().unwrap(), format!("m{who}").parse().unwrap()),
-            _ => Holder::Owner(format!("n{key}").parse().unwrap(), format!("o{who}").parse().unwrap()),
+            _ => Holder::Owner(
+                format!("n{key}").parse().unwrap(),
+                format!("o{who}").parse().unwrap(),
+            ),
         }
     }
 
@@ -87,7 +92,10 @@ impl Liar<'_> {
 
     fn grant(&mut self) -> Arc<Grant> {
         let Stamp { hlc, id } = self.stamp();
-        let lineage = self.rng.random_bool(0.3).then(|| Lineage { root: self.any(), takeovers: self.any() as u32 });
+        let lineage = self
+            .rng
+            .random_bool(0.3)
+            .then(|| Lineage { root: self.any(), takeovers: self.any() as u32 });
         let lease = self.rng.random_bool(0.5).then(|| self.lease());
         let holder = self.holder();
         let since = UnixMillis(self.any());
@@ -98,7 +106,14 @@ impl Liar<'_> {
     fn timer(&mut self) -> Arc<LeaseTimer> {
         let Stamp { hlc, id } = self.stamp();
         let ttl_ms = if self.rng.random_bool(0.7) { 1_000 } else { self.any() };
-        Arc::new(LeaseTimer { id, hlc, lease: self.lease(), ttl_ms, credential: None, origin: self.stamp() })
+        Arc::new(LeaseTimer {
+            id,
+            hlc,
+            lease: self.lease(),
+            ttl_ms,
+            credential: None,
+            origin: self.stamp(),
+        })
     }
 
     fn change(&mut self) -> MetaChange {
@@ -117,7 +132,11 @@ impl Liar<'_> {
         match self.rng.random_range(0..10) {
             0 | 1 => Operation::Add(self.grant()),
             2 => Operation::SetMeta { grant: self.id(), change: self.change() },
-            3 => Operation::Remove { stamp, grants: self.many(Self::id), reason: RemoveReason::Given },
+            3 => Operation::Remove {
+                stamp,
+                grants: self.many(Self::id),
+                reason: RemoveReason::Given,
+            },
             4 => {
                 let reason = RemoveReason::Conflict(Box::new(self.defeat()));
                 Operation::Remove { stamp, grants: self.many(Self::id), reason }
@@ -133,14 +152,19 @@ impl Liar<'_> {
             8 => Operation::CloseRuns { stamp, runs: self.version().into() },
             7 => Operation::Acknowledge { stamp, loser: self.id(), record: self.id() },
             _ => {
-                let grant = UnseenGrant { id: self.id(), hlc: self.any(), key: GrantKey::of(&self.holder()) };
+                let grant = UnseenGrant {
+                    id: self.id(),
+                    hlc: self.any(),
+                    key: GrantKey::of(&self.holder()),
+                };
                 Operation::RemoveUnseen { stamp, grant }
             }
         }
     }
 
     fn version(&mut self) -> VersionVector {
-        let truth = if self.rng.random_bool(0.5) { self.version.clone() } else { VersionVector::default() };
+        let truth =
+            if self.rng.random_bool(0.5) { self.version.clone() } else { VersionVector::default() };
         let more = self.many(|liar| (liar.run(), liar.any()));
         truth.iter().chain(more).collect()
     }
@@ -150,7 +174,8 @@ impl Liar<'_> {
         let mut state = MapDelta {
             version: self.version(),
             receiver: if self.rng.random_bool(0.8) { self.version.clone() } else { self.version() },
-            fresh: self.many(|liar| (liar.grant(), liar.rng.random_bool(0.2).then(|| liar.change()))),
+            fresh: self
+                .many(|liar| (liar.grant(), liar.rng.random_bool(0.2).then(|| liar.change()))),
             after: self.rng.random_bool(0.2).then(|| StateKey::Lease(self.lease())),
             upto: self.rng.random_bool(0.2).then(|| StateKey::Loser(self.id())),
             known: self.many(numbers),
@@ -162,7 +187,11 @@ impl Liar<'_> {
             closed: self.many(|liar| (liar.stamp(), liar.version().into())),
             early_metas: self.many(|liar| (liar.id(), liar.change())),
             records: self.many(|liar| LossRecord::new(liar.stamp(), liar.defeat())),
-            early_acks: self.many(|liar| EarlyAck { loser: liar.id(), record: liar.id(), by: liar.id() }),
+            early_acks: self.many(|liar| EarlyAck {
+                loser: liar.id(),
+                record: liar.id(),
+                by: liar.id(),
+            }),
         };
         if self.rng.random_bool(0.8) {
             // A self-consistent one.
@@ -197,7 +226,11 @@ impl Liar<'_> {
         let read = self.rng.random_bool(0.5).then_some(id);
         match self.rng.random_range(0..18) {
             0..=3 => Message::Push { operations: self.many(Self::operation) },
-            4 => Message::Applied { read, version: self.version(), side: SideId { nodes: self.any(), epoch: id } },
+            4 => Message::Applied {
+                read,
+                version: self.version(),
+                side: SideId { nodes: self.any(), epoch: id },
+            },
             5 => Message::Compare { hash: self.any() },
             6 => Message::Vector { version: self.version(), answer: true },
             7 => {
@@ -221,11 +254,17 @@ impl Liar<'_> {
                     hlc: self.any(),
                 })
             }
-            9..=12 => Message::State(StatePage { id, delta: Box::new(self.state()), hlc: self.any() }),
+            9..=12 => {
+                Message::State(StatePage { id, delta: Box::new(self.state()), hlc: self.any() })
+            }
             13 => Message::Confirmed { last: self.id() },
             14 => Message::AskApplied { read },
             15 => Message::Ping(self.ping()),
-            _ => Message::Pong { ping: self.ping(), is_sure: self.rng.random(), heartbeats: self.heartbeats() },
+            _ => Message::Pong {
+                ping: self.ping(),
+                is_sure: self.rng.random(),
+                heartbeats: self.heartbeats(),
+            },
         }
     }
 
@@ -276,7 +315,11 @@ fn t2_a_lying_member_cannot_crash_or_stall_a_node() {
             works(&mut world, 1, round);
             works(&mut world, 2, round);
         }
-        assert_eq!(world.watchers.unwrap().wrong, None, "seed {seed}: events follow false entries too");
+        assert_eq!(
+            world.watchers.unwrap().wrong,
+            None,
+            "seed {seed}: events follow false entries too"
+        );
     }
 }
 
@@ -308,7 +351,9 @@ fn t2_a_state_made_for_a_newer_version_vector_is_refused() {
     world.run(3_000);
     world.restart(2);
     world.heal();
-    while !world.pulls.contains_key(&(2, 1)) || world.nodes[&2].contacts().liveness(1) == Liveness::Down {
+    while !world.pulls.contains_key(&(2, 1))
+        || world.nodes[&2].contacts().liveness(1) == Liveness::Down
+    {
         world.run(1);
     }
     // A node that had applied all of this would know x. To this node, x would look removed.
@@ -331,7 +376,9 @@ fn a8_a_process_that_is_still_starting_answers_no_quorum_read() {
     let answers = |world: &mut World| {
         world.with(2, |core, now, effects| {
             core.handle(1, None, ask(), now, effects);
-            effects.iter().any(|effect| matches!(effect, Effect::Send { message: Message::Applied { .. }, .. }))
+            effects.iter().any(|effect| {
+                matches!(effect, Effect::Send { message: Message::Applied { .. }, .. })
+            })
         })
     };
     assert!(answers(&mut world));

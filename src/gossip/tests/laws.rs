@@ -8,7 +8,9 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::crdt::lease_timers::LeaseTimer;
 use crate::crdt::map::{ApplyResult, ReplicatedMap};
-use crate::crdt::operation::{Defeat, Grant, GrantKey, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
+use crate::crdt::operation::{
+    Defeat, Grant, GrantKey, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
+};
 use crate::crdt::state::MapDelta;
 use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
@@ -36,7 +38,9 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
         });
         let grants = grants.collect::<Vec<_>>();
         let defeats = made.iter().filter_map(|made| match made {
-            Operation::Remove { grants, reason: RemoveReason::Conflict(_), stamp } => Some((grants[0], stamp.id)),
+            Operation::Remove { grants, reason: RemoveReason::Conflict(_), stamp } => {
+                Some((grants[0], stamp.id))
+            }
             _ => None,
         });
         let defeats = defeats.collect::<Vec<_>>();
@@ -57,7 +61,9 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 grant: grant.id,
                 change: MetaChange { stamp, meta: format!("{{\"at\":{at}}}").parse().unwrap() },
             },
-            (4, Some(grant)) => Operation::Remove { stamp, grants: vec![grant.id], reason: RemoveReason::Given },
+            (4, Some(grant)) => {
+                Operation::Remove { stamp, grants: vec![grant.id], reason: RemoveReason::Given }
+            }
             (5, Some(grant)) => {
                 let owner = "o".parse().unwrap();
                 let loser = ("l".parse().unwrap(), grant.token());
@@ -65,7 +71,11 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 let name = "n".parse().unwrap();
                 let at = UnixMillis(at as u64);
                 let defeat = Defeat { name, loser, lease: grant.lease.clone(), winner, at };
-                Operation::Remove { stamp, grants: vec![grant.id], reason: RemoveReason::Conflict(Box::new(defeat)) }
+                Operation::Remove {
+                    stamp,
+                    grants: vec![grant.id],
+                    reason: RemoveReason::Conflict(Box::new(defeat)),
+                }
             }
             (6, _) if !defeats.is_empty() => {
                 let (loser, record) = defeats[pick % defeats.len()];
@@ -79,7 +89,10 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
             }
             // A Remove that overtakes its Add, or another operation with that number.
             (7, _) => {
-                let unseen = OpId { run: Run { node: (pick % RUNS) as u64 + 1, bits: 9 }, number: pick as u64 % 9 + 1 };
+                let unseen = OpId {
+                    run: Run { node: (pick % RUNS) as u64 + 1, bits: 9 },
+                    number: pick as u64 % 9 + 1,
+                };
                 Operation::Remove { stamp, grants: vec![unseen], reason: RemoveReason::Given }
             }
             (8, _) => Operation::StartTimer(Arc::new(LeaseTimer {
@@ -97,12 +110,20 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
             },
             (10, _) if !moved.is_empty() => {
                 let (older, newer) = moved[pick % moved.len()].clone();
-                Operation::EndTimers { stamp, timers: vec![older], reason: TimerEnd::Expired { others: vec![newer] } }
+                Operation::EndTimers {
+                    stamp,
+                    timers: vec![older],
+                    reason: TimerEnd::Expired { others: vec![newer] },
+                }
             }
             (11, _) if !timers.is_empty() => {
                 let lease = &timers[pick % timers.len()].lease;
-                let of_lease = timers.iter().filter(|timer| timer.lease == *lease).map(|timer| timer.id);
-                let bound = grants.iter().filter(|grant| grant.lease.as_ref() == Some(lease)).map(|grant| grant.id);
+                let of_lease =
+                    timers.iter().filter(|timer| timer.lease == *lease).map(|timer| timer.id);
+                let bound = grants
+                    .iter()
+                    .filter(|grant| grant.lease.as_ref() == Some(lease))
+                    .map(|grant| grant.id);
                 let reason = TimerEnd::Revoked { grants: bound.collect() };
                 Operation::EndTimers { stamp, timers: of_lease.collect(), reason }
             }
@@ -111,8 +132,14 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 hlc: stamp.hlc,
                 lineage: None,
                 holder: match pick % 2 {
-                    0 => Holder::Owner(format!("n{}", pick % 3).parse().unwrap(), format!("o{run}").parse().unwrap()),
-                    _ => Holder::Member("g".parse().unwrap(), format!("m{}", pick % 3).parse().unwrap()),
+                    0 => Holder::Owner(
+                        format!("n{}", pick % 3).parse().unwrap(),
+                        format!("o{run}").parse().unwrap(),
+                    ),
+                    _ => Holder::Member(
+                        "g".parse().unwrap(),
+                        format!("m{}", pick % 3).parse().unwrap(),
+                    ),
                 },
                 lease: (pick % 3 != 0).then(|| format!("l{}", pick % 2).parse().unwrap()),
                 meta: Meta::empty(),
@@ -129,8 +156,10 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
 fn partial_map(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
     let mut map = empty_map();
     let parts = [(); RUNS].map(|()| rng.random_range(0..=operations.len() as u64));
-    let mut left =
-        operations.iter().filter(|op| op.id().number <= parts[op.id().run.node as usize - 1]).collect::<Vec<_>>();
+    let mut left = operations
+        .iter()
+        .filter(|op| op.id().number <= parts[op.id().run.node as usize - 1])
+        .collect::<Vec<_>>();
     while !left.is_empty() {
         let at = rng.random_range(0..left.len());
         match map.apply(left[at]) {
@@ -175,17 +204,28 @@ fn merged(receiver: &ReplicatedMap, giver: &ReplicatedMap) -> ReplicatedMap {
 /// timers names both of node 2's, and arrives between two pages of node 2's state.
 #[test]
 fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to_come() {
-    let stamp = |node, number| Stamp { hlc: node * 10 + number, id: OpId { run: Run { node, bits: 9 }, number } };
+    let stamp = |node, number| Stamp {
+        hlc: node * 10 + number,
+        id: OpId { run: Run { node, bits: 9 }, number },
+    };
     let timer = |lease: &str, origin @ Stamp { hlc, id }| {
-        Arc::new(LeaseTimer { id, hlc, lease: lease.parse().unwrap(), ttl_ms: 1_000, credential: None, origin })
+        Arc::new(LeaseTimer {
+            id,
+            hlc,
+            lease: lease.parse().unwrap(),
+            ttl_ms: 1_000,
+            credential: None,
+            origin,
+        })
     };
     let old = [timer("a", stamp(1, 1)), timer("b", stamp(1, 2))];
     let new = [timer("a", stamp(2, 1)), timer("b", stamp(2, 2))];
-    let end = |stamp, timers: &[Arc<LeaseTimer>], others: &[Arc<LeaseTimer>]| Operation::EndTimers {
-        stamp,
-        timers: timers.iter().map(|timer| timer.id).collect(),
-        reason: TimerEnd::Expired { others: others.to_vec() },
-    };
+    let end =
+        |stamp, timers: &[Arc<LeaseTimer>], others: &[Arc<LeaseTimer>]| Operation::EndTimers {
+            stamp,
+            timers: timers.iter().map(|timer| timer.id).collect(),
+            reason: TimerEnd::Expired { others: others.to_vec() },
+        };
     let mut receiver = empty_map();
     old.iter().for_each(|timer| _ = receiver.apply(&Operation::StartTimer(Arc::clone(timer))));
     let mut giver = receiver.clone();
@@ -199,11 +239,19 @@ fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to
     assert_eq!(receiver.timers.of(&new[1].lease), &new[1..], "b is never without a timer");
     receiver.merge_page(rest);
     receiver.finish_merge(&giver.version);
-    assert_eq!(receiver.timers.leases().values().flatten().collect::<Vec<_>>(), [&new[1]], "a has ended");
+    assert_eq!(
+        receiver.timers.leases().values().flatten().collect::<Vec<_>>(),
+        [&new[1]],
+        "a has ended"
+    );
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 600,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn the_same_operations_by_any_route_make_the_same_state(
@@ -215,11 +263,23 @@ proptest! {
         let a = partial_map(&operations, rng);
         let b = partial_map(&operations, rng);
         let c = partial_map(&operations, rng);
-        prop_assert_eq!(a.snapshot(), applied_in_order(&operations, &a.version), "the order does not matter");
+        prop_assert_eq!(
+            a.snapshot(),
+            applied_in_order(&operations, &a.version),
+            "the order does not matter"
+        );
         let ab = merged(&a, &b);
-        prop_assert_eq!(ab.snapshot(), applied_in_order(&operations, &ab.version), "nor does the way");
+        prop_assert_eq!(
+            ab.snapshot(),
+            applied_in_order(&operations, &ab.version),
+            "nor does the way"
+        );
         prop_assert_eq!(ab.snapshot(), merged(&b, &a).snapshot(), "commutative");
-        prop_assert_eq!(merged(&ab, &c).snapshot(), merged(&a, &merged(&b, &c)).snapshot(), "associative");
+        prop_assert_eq!(
+            merged(&ab, &c).snapshot(),
+            merged(&a, &merged(&b, &c)).snapshot(),
+            "associative"
+        );
         prop_assert_eq!(merged(&ab, &b).snapshot(), ab.snapshot(), "idempotent");
         let totals = ab.grants.totals();
         let mut afresh = empty_map();

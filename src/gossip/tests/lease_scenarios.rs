@@ -1,7 +1,9 @@
 //! The lease scenarios of docs/protocol.md. Each also runs with the planted flaw that it should
 //! detect.
 
-use quorate_api::{Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest};
+use quorate_api::{
+    Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest,
+};
 
 use super::world::{SimConfig, World, granted, unregister};
 use crate::contacts::Liveness;
@@ -22,12 +24,19 @@ pub fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
 }
 
 /// Advances time, and reports when a node first shows a different owner.
-pub fn differs_within(world: &mut World, ms: u64, nodes: &[NodeId], name: &str, owner: Option<&str>) -> Option<u64> {
+pub fn differs_within(
+    world: &mut World,
+    ms: u64,
+    nodes: &[NodeId],
+    name: &str,
+    owner: Option<&str>,
+) -> Option<u64> {
     let from_ms = world.now_ms;
     let until_ms = world.now_ms + ms;
     while world.now_ms < until_ms {
         world.run(10);
-        let shows = |node: &NodeId| world.owner(*node, name).map(|entry| entry.holder_text().to_owned());
+        let shows =
+            |node: &NodeId| world.owner(*node, name).map(|entry| entry.holder_text().to_owned());
         if nodes.iter().any(|node| shows(node).as_deref() != owner) {
             return Some(world.now_ms - from_ms);
         }
@@ -55,7 +64,11 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
         assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("o")), None);
         world.keep(through, &lease).unwrap();
     }
-    assert_eq!(differs_within(&mut world, 3_000, &[2, 3], "x", Some("o")), None, "its full time after the last one");
+    assert_eq!(
+        differs_within(&mut world, 3_000, &[2, 3], "x", Some("o")),
+        None,
+        "its full time after the last one"
+    );
     world.run(1_000);
     assert_eq!(world.owners("x"), [None, None]);
     world.restart(1);
@@ -109,7 +122,11 @@ fn a2_two_timers_of_one_lease_expire_independently() {
     world.run(2_500);
     world.keep(1, &lease).unwrap();
     world.heal();
-    assert_eq!(differs_within(&mut world, 5_990, &[1, 2, 3], "x", Some("o")), None, "its full time after the last one");
+    assert_eq!(
+        differs_within(&mut world, 5_990, &[1, 2, 3], "x", Some("o")),
+        None,
+        "its full time after the last one"
+    );
     assert_eq!(timers(&world, 3, &lease), [1], "the other one has dropped its own");
     world.run(1_100);
     assert_eq!(world.owners("x"), [None, None, None]);
@@ -128,7 +145,11 @@ fn kept_alive_across_a_cut(flaw: Option<LeaseFlaw>) -> Option<String> {
         world.run(1_000);
     }
     assert_eq!(world.owner(1, "x"), None, "here nobody has kept it alive");
-    assert_eq!(world.keep(1, &lease), Err(Refusal::LeaseUnknown), "and it may live on the other side");
+    assert_eq!(
+        world.keep(1, &lease),
+        Err(Refusal::LeaseUnknown),
+        "and it may live on the other side"
+    );
     world.heal();
     for _ in 0..4 {
         world.keep(2, &lease).unwrap();
@@ -150,7 +171,10 @@ fn kept_alive_across_a_cut(flaw: Option<LeaseFlaw>) -> Option<String> {
 #[test]
 fn a3_nothing_is_removed_while_an_away_member_may_keep_the_lease_alive() {
     assert_eq!(kept_alive_across_a_cut(None), None);
-    assert!(kept_alive_across_a_cut(Some(LeaseFlaw::CollectsAtOnce)).is_some(), "a planted flaw is seen");
+    assert!(
+        kept_alive_across_a_cut(Some(LeaseFlaw::CollectsAtOnce)).is_some(),
+        "a planted flaw is seen"
+    );
     assert!(
         kept_alive_across_a_cut(Some(LeaseFlaw::ExpiryEndsAll)).is_none(),
         "the other side's timer was not known here"
@@ -234,7 +258,9 @@ fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_h
         assert!(world.owner(1, "x").is_some(), "its own side keeps it alive");
     }
     // The name is free on this side, and the reply says so.
-    let Outcome::Granted { hides, .. } = world.register(3, "x", "next") else { panic!("it is free here") };
+    let Outcome::Granted { hides, .. } = world.register(3, "x", "next") else {
+        panic!("it is free here")
+    };
     assert_eq!(hides.unwrap().owner.as_str(), "o");
     world.heal();
     for _ in 0..40 {
@@ -262,7 +288,12 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
     }
     assert_eq!(world.owners("x"), [Some("o".to_owned()), None, None]);
     assert_eq!(world.owners("free"), vec![Some("o".to_owned()); 3]);
-    assert_eq!(world.made.len(), before, "{:?}", world.made.iter().skip(before).collect::<Vec<_>>());
+    assert_eq!(
+        world.made.len(),
+        before,
+        "{:?}",
+        world.made.iter().skip(before).collect::<Vec<_>>()
+    );
     assert_eq!(bound(&world, 2, &lease), 1, "hidden, and still there");
     world.heal();
     for _ in 0..3 {
@@ -280,7 +311,8 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
 /// other side has granted its name again.
 fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
+    let mut world =
+        World::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
     let lease = bound_lease(&mut world, 3_000, 1);
     world.run(200);
     world.cut(&[&[1], &[2]]);
@@ -289,7 +321,10 @@ fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
         world.run(1_000);
     }
     granted(world.register(2, "x", "c2"));
-    assert_eq!(world.execute(1, Action::RevokeLease { lease, by: None }), Outcome::Ended(EndTime::Now));
+    assert_eq!(
+        world.execute(1, Action::RevokeLease { lease, by: None }),
+        Outcome::Ended(EndTime::Now)
+    );
     world.heal();
     world.run(8_000);
     world.verdict()?;
@@ -359,7 +394,11 @@ fn a13_a_node_in_a_crash_loop_keeps_no_lease_alive() {
         world.run(700);
         world.restart(1);
         // The first process has died at the first restart, and its timer counts for four seconds.
-        assert_eq!(world.owner(2, "x").is_some(), (restarts - 1) * 700 < 3_800, "restart {restarts}");
+        assert_eq!(
+            world.owner(2, "x").is_some(),
+            (restarts - 1) * 700 < 3_800,
+            "restart {restarts}"
+        );
     }
 }
 
@@ -396,14 +435,23 @@ fn a_removed_member_does_not_block_garbage_collection() {
     world.kill(3);
     world.run(8_000);
     assert_eq!((world.owner(1, "x"), world.owner(1, "y")), (None, None));
-    assert_eq!((bound(&world, 1, &mine), bound(&world, 1, &other)), (1, 1), "node 3 may keep both alive");
+    assert_eq!(
+        (bound(&world, 1, &mine), bound(&world, 1, &other)),
+        (1, 1),
+        "node 3 may keep both alive"
+    );
     for node in [1, 2] {
-        world.with(node, |core, now, effects| core.set_members(&[1, 2].into(), &[3].into(), now, effects));
+        world.with(node, |core, now, effects| {
+            core.set_members(&[1, 2].into(), &[3].into(), now, effects)
+        });
     }
     world.run(8_000);
     assert_eq!((bound(&world, 2, &mine), bound(&world, 2, &other)), (0, 0));
     assert_eq!(timers(&world, 2, &other), Vec::<NodeId>::new());
-    assert_eq!(world.execute(2, Action::RevokeLease { lease: mine, by: None }), Outcome::Ended(EndTime::Before));
+    assert_eq!(
+        world.execute(2, Action::RevokeLease { lease: mine, by: None }),
+        Outcome::Ended(EndTime::Before)
+    );
 }
 
 /// Returns a cluster in which node 2 has hidden `o`'s name, and granted it to `rival`.
@@ -427,7 +475,10 @@ fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_
     world.heal();
     world.run(500);
     world.keep(2, &lease).unwrap();
-    assert_eq!((world.owners("x"), world.losers(2)), (vec![Some("o".to_owned()); 3], vec!["rival".to_owned()]));
+    assert_eq!(
+        (world.owners("x"), world.losers(2)),
+        (vec![Some("o".to_owned()); 3], vec!["rival".to_owned()])
+    );
 }
 
 #[test]
@@ -469,7 +520,8 @@ fn a5_a_lease_that_has_run_out_beyond_a_cut_does_not_come_back_with_its_old_oper
 #[test]
 fn a2_a_catch_up_that_is_broken_off_between_the_start_and_the_end_of_a_timer_revives_no_lease() {
     // Node 4 gets no pushes from node 1, and one operation with each pull.
-    let mut world = World::new(1, 4, SimConfig { page_bytes: 1, delay_ms_max: 50, ..SimConfig::default() });
+    let mut world =
+        World::new(1, 4, SimConfig { page_bytes: 1, delay_ms_max: 50, ..SimConfig::default() });
     let write = |world: &mut World, names: std::ops::Range<u32>| {
         names.for_each(|name| _ = granted(world.register(1, &format!("n{name}"), "o")));
     };
@@ -488,7 +540,10 @@ fn a2_a_catch_up_that_is_broken_off_between_the_start_and_the_end_of_a_timer_rev
         world.run(10);
         world.nodes[&4].map().grants.bound_to(&lease).count() > 0
     }));
-    assert_eq!([1, 4].map(|node| world.lease_state(node, &lease)), [LeaseState::Absent, LeaseState::Hidden]);
+    assert_eq!(
+        [1, 4].map(|node| world.lease_state(node, &lease)),
+        [LeaseState::Absent, LeaseState::Hidden]
+    );
     world.cut(&[&[1, 2, 3], &[4]]);
     assert_eq!(differs_within(&mut world, 5_000, &[4], "x", None), None);
 }
@@ -530,7 +585,8 @@ fn a13_a_new_process_that_serves_before_it_has_caught_up_shows_no_lease_that_has
 
 /// Returns whether a node says of a token that it has ended, and that it is unconfirmed.
 fn ask_about(world: &mut World, node: NodeId, lease: &LeaseId, token: Token) -> (bool, bool) {
-    let keep = KeepAlive { leases: vec![lease.clone()], tokens: vec![token], ..KeepAlive::default() };
+    let keep =
+        KeepAlive { leases: vec![lease.clone()], tokens: vec![token], ..KeepAlive::default() };
     let reply = world.keep_all(node, &keep).remove(0).unwrap();
     assert_eq!(reply.digest, TokenDigest::from_iter(reply.holds_all().then_some(token)));
     (!reply.ended.is_empty(), !reply.unconfirmed.is_empty())
@@ -567,7 +623,10 @@ fn a6_an_owner_whose_home_stays_dead_wins_at_the_heal_and_the_rival_is_notified(
     world.heal();
     world.run_keeping(1_000, 2, &lease);
     world.holds();
-    assert_eq!((world.owners("x"), world.losers(2)), (vec![Some("a".to_owned()); 2], vec!["b".to_owned()]));
+    assert_eq!(
+        (world.owners("x"), world.losers(2)),
+        (vec![Some("a".to_owned()); 2], vec!["b".to_owned()])
+    );
     assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
     assert_eq!(ask_about(&mut world, 3, &rival, rivals_token), (true, false));
 }

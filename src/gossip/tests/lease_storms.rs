@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use quorate_api::{
-    Action, Answer, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query, Refusal,
+    Action, Answer, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query,
+    Refusal,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -70,8 +71,11 @@ struct Storm {
 impl Storm {
     fn act(&mut self) {
         let Some(node) = pick(&self.world.serving(), &mut self.rng) else { return };
-        let renewing = (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>();
-        let Some(at) = pick(&renewing, &mut self.rng).filter(|_| self.rng.random_range(0..6) < renewing.len()) else {
+        let renewing =
+            (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>();
+        let Some(at) =
+            pick(&renewing, &mut self.rng).filter(|_| self.rng.random_range(0..6) < renewing.len())
+        else {
             return self.add_client(node);
         };
         match self.rng.random_range(0..20) {
@@ -81,7 +85,10 @@ impl Storm {
             3 => {
                 self.clients[at].is_renewing = false;
                 self.clients[at].is_revoked = true;
-                self.world.execute(node, Action::RevokeLease { lease: self.clients[at].lease.clone(), by: None });
+                self.world.execute(
+                    node,
+                    Action::RevokeLease { lease: self.clients[at].lease.clone(), by: None },
+                );
             }
             4 => {
                 // A client that was stalled sends one more keep-alive.
@@ -119,8 +126,19 @@ impl Storm {
         let meta = format!("{{\"at\":{}}}", rng.random_range(0..3)).parse().unwrap();
         let name = format!("n{}", rng.random_range(0..6)).parse().unwrap();
         let action = match rng.random_bool(0.8) {
-            true => Action::Register { name, owner: who.parse().unwrap(), meta, lease, condition: Condition::Free },
-            false => Action::Join { group: "g".parse().unwrap(), member: who.parse().unwrap(), meta, lease },
+            true => Action::Register {
+                name,
+                owner: who.parse().unwrap(),
+                meta,
+                lease,
+                condition: Condition::Free,
+            },
+            false => Action::Join {
+                group: "g".parse().unwrap(),
+                member: who.parse().unwrap(),
+                meta,
+                lease,
+            },
         };
         if self.world.serving().contains(&client.node)
             && let Outcome::Granted { entry, .. } = self.world.execute(client.node, action)
@@ -135,17 +153,29 @@ impl Storm {
         let tokens = client.entries.iter().map(|entry| entry.token).collect();
         let keep = KeepAlive { leases: vec![client.lease.clone()], tokens, ..KeepAlive::default() };
         client.node = node;
-        let reply = match self.world.with(node, |core, now, _| core.keep_alive(&keep, now)).remove(0) {
-            Ok(reply) => reply,
-            Err(refusal) => {
-                client.is_renewing &= refusal == Refusal::LeaseUnknown && !client.has_run_out(self.world.now_ms);
-                return Vec::new();
-            }
-        };
+        let reply =
+            match self.world.with(node, |core, now, _| core.keep_alive(&keep, now)).remove(0) {
+                Ok(reply) => reply,
+                Err(refusal) => {
+                    client.is_renewing &=
+                        refusal == Refusal::LeaseUnknown && !client.has_run_out(self.world.now_ms);
+                    return Vec::new();
+                }
+            };
         client.kept_ms = self.world.now_ms;
-        let lost = reply.lost.iter().map(|record| record.loser.token).chain(reply.ended).collect::<Vec<_>>();
+        let lost = reply
+            .lost
+            .iter()
+            .map(|record| record.loser.token)
+            .chain(reply.ended)
+            .collect::<Vec<_>>();
         client.entries.retain(|entry| !lost.contains(&entry.token));
-        client.entries.iter().filter(|entry| !reply.unconfirmed.contains(&entry.token)).cloned().collect()
+        client
+            .entries
+            .iter()
+            .filter(|entry| !reply.unconfirmed.contains(&entry.token))
+            .cloned()
+            .collect()
     }
 
     /// Advances time a little, and lets the clients renew whose turn it is.
@@ -158,7 +188,9 @@ impl Storm {
             let client = &self.clients[at];
             if client.is_renewing && self.world.now_ms >= client.kept_ms + client.ttl_ms / 3 {
                 let stays = serving.contains(&client.node) && !self.rng.random_bool(self.moves);
-                if let Some(node) = if stays { Some(client.node) } else { pick(&serving, &mut self.rng) } {
+                if let Some(node) =
+                    if stays { Some(client.node) } else { pick(&serving, &mut self.rng) }
+                {
                     self.keep(at, node);
                 }
             }
@@ -182,24 +214,45 @@ impl Storm {
         for (node, core) in &self.world.nodes {
             let events = std::mem::take(self.world.events.get_mut(node).unwrap());
             for change in events.iter().flat_map(|event| &event.changes) {
-                let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else { continue };
-                let client = self.clients.iter().find(|client| entry.lease.as_ref() == Some(&client.lease)).unwrap();
-                let was_gone = client.known_at.contains(&core.run()) && !client.live_at.contains(node);
+                let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else {
+                    continue;
+                };
+                let client = self
+                    .clients
+                    .iter()
+                    .find(|client| entry.lease.as_ref() == Some(&client.lease))
+                    .unwrap();
+                let was_gone =
+                    client.known_at.contains(&core.run()) && !client.live_at.contains(node);
                 if served.contains(node) && was_gone && client.must_stay_away(now_ms) {
-                    self.violations.push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
+                    self.violations
+                        .push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
                 }
             }
-            for record in core.map().records.all().values().filter(|record| self.losers.insert(record.loser())) {
-                let winner = &self.clients[record.defeat.winner.0.as_str()[1..].parse::<usize>().unwrap()];
+            for record in core
+                .map()
+                .records
+                .all()
+                .values()
+                .filter(|record| self.losers.insert(record.loser()))
+            {
+                let winner =
+                    &self.clients[record.defeat.winner.0.as_str()[1..].parse::<usize>().unwrap()];
                 if winner.has_run_out(now_ms) {
-                    self.violations.push(format!("{now_ms} ms: {} had run out and won a name", winner.lease));
+                    self.violations
+                        .push(format!("{now_ms} ms: {} had run out and won a name", winner.lease));
                 }
             }
         }
         for client in &mut self.clients {
-            let is_live = |node: &NodeId| self.world.lease_state(*node, &client.lease) == LeaseState::Live;
+            let is_live =
+                |node: &NodeId| self.world.lease_state(*node, &client.lease) == LeaseState::Live;
             client.live_at = self.world.nodes.keys().copied().filter(is_live).collect();
-            let knowing = self.world.nodes.values().filter(|core| !core.map().timers.of(&client.lease).is_empty());
+            let knowing = self
+                .world
+                .nodes
+                .values()
+                .filter(|core| !core.map().timers.of(&client.lease).is_empty());
             client.known_at.extend(knowing.map(|core| core.run()));
         }
     }
@@ -208,23 +261,40 @@ impl Storm {
         for client in self.clients.iter().filter(|client| client.is_renewing) {
             let is_valid = self.world.now_ms < client.kept_ms + client.ttl_ms;
             if is_valid
-                && self.world.nodes.keys().any(|node| self.world.lease_state(*node, &client.lease) != LeaseState::Live)
+                && self
+                    .world
+                    .nodes
+                    .keys()
+                    .any(|node| self.world.lease_state(*node, &client.lease) != LeaseState::Live)
             {
-                self.violations.push(format!("{} lives, and is shown only at {:?}", client.lease, client.live_at));
+                self.violations.push(format!(
+                    "{} lives, and is shown only at {:?}",
+                    client.lease, client.live_at
+                ));
             }
         }
     }
 
     fn check_owners(&mut self) {
-        for at in (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>() {
+        for at in
+            (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>()
+        {
             for Entry { holder, token, .. } in self.keep(at, self.clients[at].node) {
                 let query = match holder.clone() {
                     Holder::Owner(name, _) => Query::Whereis { name, token: None },
-                    Holder::Member(group, member) => Query::Membership { group, member, token: None },
+                    Holder::Member(group, member) => {
+                        Query::Membership { group, member, token: None }
+                    }
                 };
-                let shows = |node: &NodeId| matches!(self.world.query(*node, &query), Answer::Entry(entry) if entry.holder == holder);
+                let shows = |node: &NodeId| {
+                    matches!(
+                        self.world.query(*node, &query),
+                        Answer::Entry(entry) if entry.holder == holder
+                    )
+                };
                 if !self.world.nodes.keys().all(shows) {
-                    self.violations.push(format!("{holder:?} with {token} is neither shown nor notified"));
+                    self.violations
+                        .push(format!("{holder:?} with {token} is neither shown nor notified"));
                 }
             }
         }
@@ -235,11 +305,13 @@ impl Storm {
         for (node, core) in &self.world.nodes {
             let status = self.world.status(*node);
             let grants = &core.map().grants;
-            let stored = grants.names().len() + grants.groups().len() + core.map().timers.leases().len();
+            let stored =
+                grants.names().len() + grants.groups().len() + core.map().timers.leases().len();
             if status.names + status.members + status.leases > 0
                 || (stored > 0 && self.world.nodes.len() as u64 == self.size)
             {
-                self.violations.push(format!("node {node} keeps leases that nobody renews: {status:?}"));
+                self.violations
+                    .push(format!("node {node} keeps leases that nobody renews: {status:?}"));
             }
         }
     }
@@ -289,9 +361,18 @@ impl Storm {
 fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
-    let world = World::new(seed, size, SimConfig { kept_operations, ..rough(RankPolicy::Oldest, flaws) });
+    let world =
+        World::new(seed, size, SimConfig { kept_operations, ..rough(RankPolicy::Oldest, flaws) });
     let moves = if rng.random_bool(0.5) { 0.02 } else { 0.3 };
-    let mut storm = Storm { world, size, rng, clients: vec![], moves, losers: BTreeSet::new(), violations: vec![] };
+    let mut storm = Storm {
+        world,
+        size,
+        rng,
+        clients: vec![],
+        moves,
+        losers: BTreeSet::new(),
+        violations: vec![],
+    };
     let bridge = storm.inject_faults(kills);
     restart_dead(&mut storm.world, size, 0.5, &mut storm.rng);
     if kills && storm.world.nodes.len() > 2 && storm.rng.random_bool(0.4) {
@@ -319,8 +400,10 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> 
 }
 
 fn assert_storms_hold(seeds: std::ops::Range<u64>, kills: bool, kept_operations: usize) {
-    let storms = seeds.map(|seed| (seed, storm(seed, kills, kept_operations, GossipFlaws::default())));
-    let failed = storms.filter_map(|(seed, violations)| Some(format!("seed {seed}: {}", violations.first()?)));
+    let storms =
+        seeds.map(|seed| (seed, storm(seed, kills, kept_operations, GossipFlaws::default())));
+    let failed = storms
+        .filter_map(|(seed, violations)| Some(format!("seed {seed}: {}", violations.first()?)));
     assert_eq!(failed.take(10).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
@@ -341,7 +424,9 @@ fn leases_survive_a_very_short_operation_log() {
 }
 
 fn assert_convicted(first_seed: u64, flaws: GossipFlaws, symptom: &str) {
-    find_seed(first_seed, |seed| storm(seed, true, 10_000, flaws).iter().any(|violation| violation.contains(symptom)));
+    find_seed(first_seed, |seed| {
+        storm(seed, true, 10_000, flaws).iter().any(|violation| violation.contains(symptom))
+    });
 }
 
 fn with(flaw: LeaseFlaw) -> GossipFlaws {
@@ -350,7 +435,11 @@ fn with(flaw: LeaseFlaw) -> GossipFlaws {
 
 #[test]
 fn a_node_that_forgets_an_undecided_conflict_is_convicted() {
-    assert_convicted(0, GossipFlaws { forget_undecided: true, ..GossipFlaws::default() }, "several owners");
+    assert_convicted(
+        0,
+        GossipFlaws { forget_undecided: true, ..GossipFlaws::default() },
+        "several owners",
+    );
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Leases under a virtual clock: how long they live, which node times them, and how they end.
 
 use quorate_api::{
-    Action, Answer, CredentialName, EndTime, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page, Query, Refusal,
+    Action, Answer, CredentialName, EndTime, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page,
+    Query, Refusal,
 };
 use test_kit::allocations::largest_allocation;
 
@@ -43,7 +44,12 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
         assert_eq!((kept.expires_in_ms, kept.lost.len()), (3_000, 0));
         while world.now_ms < sent_ms + 3_000 {
             for name in ["x", "y"] {
-                assert_eq!(world.owners(name), all("o", 3), "{} ms after the keep-alive", world.now_ms - sent_ms);
+                assert_eq!(
+                    world.owners(name),
+                    all("o", 3),
+                    "{} ms after the keep-alive",
+                    world.now_ms - sent_ms
+                );
             }
             world.run(10);
         }
@@ -70,7 +76,11 @@ fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_el
     assert_eq!(left(&world, 2), 30_000, "it may have been kept alive just now");
     world.cut(&[&[1], &[2, 3]]);
     world.run(5_000);
-    assert!((25_000..=26_000).contains(&left(&world, 2)), "it counts here so long: {}", left(&world, 2));
+    assert!(
+        (25_000..=26_000).contains(&left(&world, 2)),
+        "it counts here so long: {}",
+        left(&world, 2)
+    );
     world.keep(3, &lease).unwrap();
     world.run(50);
     assert_eq!((left(&world, 2), left(&world, 3)), (30_000, 29_950));
@@ -96,7 +106,8 @@ fn a_revoked_lease_takes_everything_with_it_in_one_operation() {
     for node in 1..=3 {
         assert_eq!(world.execute(node, revoke.clone()), Outcome::Ended(EndTime::Before));
         assert_eq!(world.keep(node, &lease), Err(Refusal::LeaseExpired));
-        let Answer::Leases { leases, .. } = world.query(node, &Query::Leases { page: Page::default(), of: None })
+        let Answer::Leases { leases, .. } =
+            world.query(node, &Query::Leases { page: Page::default(), of: None })
         else {
             panic!()
         };
@@ -108,7 +119,11 @@ fn a_revoked_lease_takes_everything_with_it_in_one_operation() {
 #[test]
 fn creating_a_lease_with_a_chosen_id_is_idempotent() {
     let mut world = calm(2);
-    let create = |id: &str, ttl_ms| Action::CreateLease { lease: Some(id.parse().unwrap()), ttl_ms, credential: None };
+    let create = |id: &str, ttl_ms| Action::CreateLease {
+        lease: Some(id.parse().unwrap()),
+        ttl_ms,
+        credential: None,
+    };
     let id: LeaseId = "worker-7".parse().unwrap();
     let created = Outcome::LeaseCreated { lease: id.clone(), ttl_ms: 5_000 };
     assert_eq!(world.execute(1, create("worker-7", 5_000)), created);
@@ -146,7 +161,8 @@ fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on()
     for created_at in [2, 1] {
         let mut world = calm(3);
         let id: LeaseId = "worker-7".parse().unwrap();
-        let create = Action::CreateLease { lease: Some(id.clone()), ttl_ms: 2_000, credential: None };
+        let create =
+            Action::CreateLease { lease: Some(id.clone()), ttl_ms: 2_000, credential: None };
         world.execute(created_at, create.clone());
         granted(world.register_with(created_at, "x", "o", &id));
         world.run(50);
@@ -170,8 +186,11 @@ fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_crede
     for ttl_ms in [2_000, 9_000] {
         let mut world = calm(3);
         let id: LeaseId = "worker-7".parse().unwrap();
-        let create =
-            |ttl_ms, by: &str| Action::CreateLease { lease: Some(id.clone()), ttl_ms, credential: by.parse().ok() };
+        let create = |ttl_ms, by: &str| Action::CreateLease {
+            lease: Some(id.clone()),
+            ttl_ms,
+            credential: by.parse().ok(),
+        };
         world.execute(1, create(2_000, "a"));
         granted(world.register_with(1, "old", "o", &id));
         world.run(50);
@@ -179,7 +198,10 @@ fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_crede
         world.run(3_500);
         assert_eq!(status(&world, 2, &id), Err(Refusal::LeaseUnknown));
         assert_eq!(world.execute(2, create(ttl_ms, "b")), Outcome::Refused(Refusal::LeaseTaken));
-        assert_eq!(world.execute(2, create(ttl_ms, "a")), Outcome::LeaseCreated { lease: id.clone(), ttl_ms });
+        assert_eq!(
+            world.execute(2, create(ttl_ms, "a")),
+            Outcome::LeaseCreated { lease: id.clone(), ttl_ms }
+        );
         granted(world.register_with(2, "new", "o", &id));
         world.restart(1);
         world.run(1_000);
@@ -211,10 +233,16 @@ fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
     world.cut(&[&[1], &[2]]);
     let token = granted(world.register(1, "x", "o")).token;
     world.execute(2, unregister("x", Some(token)));
-    assert_eq!((world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()), (200, 1));
+    assert_eq!(
+        (world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()),
+        (200, 1)
+    );
     world.heal();
     world.run(61_000);
-    assert_eq!((world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()), (0, 0));
+    assert_eq!(
+        (world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -239,13 +267,18 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
         let group = "g".parse().unwrap();
         let member = "m".parse().unwrap();
         let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
-        let mut join =
-            |by: Option<CredentialName>| world.with(node, |core, now, _| core.execute(by.as_ref(), &join, now)).outcome;
+        let mut join = |by: Option<CredentialName>| {
+            world.with(node, |core, now, _| core.execute(by.as_ref(), &join, now)).outcome
+        };
         assert_eq!(join(name("b")), Outcome::Refused(Refusal::LeaseForeign));
         assert!(matches!(join(name("a")), Outcome::Granted { .. } | Outcome::Held { .. }));
     }
-    let list = |of| match world.query(1, &Query::Leases { page: Page { limit: 1, ..Page::default() }, of }) {
-        Answer::Leases { leases, next } => (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next),
+    let list = |of| match world
+        .query(1, &Query::Leases { page: Page { limit: 1, ..Page::default() }, of })
+    {
+        Answer::Leases { leases, next } => {
+            (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
+        }
         other => panic!("{other:?}"),
     };
     assert_eq!(list(name("a")), (vec![lease.clone()], None), "nothing tells of other leases");
@@ -256,7 +289,8 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
 
 #[test]
 fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() {
-    let mut world = World::new(1, 2, SimConfig { kept_operations: 100_000, ..SimConfig::default() });
+    let mut world =
+        World::new(1, 2, SimConfig { kept_operations: 100_000, ..SimConfig::default() });
     let lease = world.lease(1, 60_000);
     world.run(50);
     const ENTRIES: usize = 25_000;
@@ -264,7 +298,8 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
         for at in 0..ENTRIES {
             let group = "g".parse().unwrap();
             let member = format!("m{at}").parse().unwrap();
-            let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
+            let join =
+                Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
             core.execute(None, &join, now);
         }
     });
@@ -302,12 +337,17 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
         granted(world.execute(2, join));
     }
     world.run(50);
-    let page = |limit, after| Query::Lease { lease: lease.clone(), page: Page { limit, after, ..Page::default() } };
+    let page = |limit, after| Query::Lease {
+        lease: lease.clone(),
+        page: Page { limit, after, ..Page::default() },
+    };
     let listed = |limit| {
         let mut holders = Vec::new();
         let mut after = None;
         loop {
-            let Answer::Lease(status) = world.query(2, &page(limit, after)) else { panic!("it lives") };
+            let Answer::Lease(status) = world.query(2, &page(limit, after)) else {
+                panic!("it lives")
+            };
             assert!(status.entries.len() <= limit);
             holders.extend(status.entries.into_iter().map(|entry| entry.holder));
             after = status.next;
@@ -349,7 +389,8 @@ fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
                 Change::Ended { reason, .. } => Some(reason.clone()),
                 _ => None,
             });
-            let (right, wrong): (Vec<_>, Vec<_>) = reasons.partition(|reported| *reported == reason);
+            let (right, wrong): (Vec<_>, Vec<_>) =
+                reasons.partition(|reported| *reported == reason);
             assert_eq!((right.len(), wrong.len()), (3_500, 0));
             assert_eq!((world.status(*node).names, core.map().grants.names().len()), (1, 1));
         }

@@ -78,7 +78,10 @@ fn a1_a_link_that_works_in_one_direction_is_bypassed() {
         for _ in 0..20 {
             world.keep(1, &lease).unwrap();
             assert_eq!(differs_within(&mut world, 250, &[1, 2, 3], "x", Some("o")), None);
-            assert_eq!((world.liveness(1, 2), world.liveness(2, 1)), (Liveness::Alive, Liveness::Alive));
+            assert_eq!(
+                (world.liveness(1, 2), world.liveness(2, 1)),
+                (Liveness::Alive, Liveness::Alive)
+            );
         }
         granted(world.register(from, "y", "o"));
         world.run(50);
@@ -92,7 +95,10 @@ fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
         let mut world = calm(3);
         links.into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
         world.run(2_000);
-        assert_eq!([world.liveness(1, 2), world.liveness(1, 3), world.liveness(2, 1)], [Liveness::Down; 3]);
+        assert_eq!(
+            [world.liveness(1, 2), world.liveness(1, 3), world.liveness(2, 1)],
+            [Liveness::Down; 3]
+        );
     }
 }
 

@@ -1,8 +1,8 @@
 //! How losers of conflicts are notified (protocol A6), and who is not a loser (A7).
 
 use quorate_api::{
-    Action, Answer, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page, Query, RecordId,
-    Refusal, UnixMillis,
+    Action, Answer, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page,
+    Query, RecordId, Refusal, UnixMillis,
 };
 
 use super::world::{SimConfig, World, granted, whereis};
@@ -31,7 +31,8 @@ fn conflict() -> (World, LeaseId) {
 }
 
 fn lost(world: &mut World, node: u64, lease: &LeaseId, seen: &[RecordId]) -> Vec<ConflictRecord> {
-    let keep = KeepAlive { leases: vec![lease.clone()], seen: seen.to_vec(), ..KeepAlive::default() };
+    let keep =
+        KeepAlive { leases: vec![lease.clone()], seen: seen.to_vec(), ..KeepAlive::default() };
     world.keep_all(node, &keep).remove(0).unwrap().lost
 }
 
@@ -50,7 +51,10 @@ fn a6_a_loser_is_notified_with_each_keep_alive_until_it_acknowledges() {
     assert!(lost(&mut world, 1, &lease, &[records[0].id.clone()]).is_empty());
     world.run(100);
     for node in [1, 2] {
-        assert!(lost(&mut world, node, &lease, &[]).is_empty(), "node {node} knows of the acknowledgement");
+        assert!(
+            lost(&mut world, node, &lease, &[]).is_empty(),
+            "node {node} knows of the acknowledgement"
+        );
         assert_eq!(world.losers(node), ["right"], "the record is kept for a while");
     }
     // Both sleep through the hour, which is quicker to simulate.
@@ -76,9 +80,12 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
     };
     // With another lease, an unknown lease, no lease, and without permission for this lease.
     let none = "none".parse().unwrap();
-    for keep in
-        [keep(vec![other], None), keep(vec![none], None), keep(vec![], None), keep(vec![lease.clone()], Some("c"))]
-    {
+    for keep in [
+        keep(vec![other], None),
+        keep(vec![none], None),
+        keep(vec![], None),
+        keep(vec![lease.clone()], Some("c")),
+    ] {
         for node in [1, 2] {
             world.keep_all(node, &keep);
             world.run(100);
@@ -97,11 +104,18 @@ fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_
     world.cut(&[&[1], &[2]]);
     (0..1_200).for_each(|number| _ = granted(world.register(1, &format!("n{number}"), "left")));
     world.run(10);
-    (0..1_200).for_each(|number| _ = granted(world.register_with(2, &format!("n{number}"), "right", &lease)));
+    (0..1_200).for_each(|number| {
+        _ = granted(world.register_with(2, &format!("n{number}"), "right", &lease))
+    });
     world.heal();
     world.run(3_000);
-    let replies = world.keep_all(2, &KeepAlive { leases: vec![lease.clone(); 40], ..KeepAlive::default() });
-    let seen = replies.into_iter().flat_map(|reply| reply.unwrap().lost).map(|record| record.id).collect::<Vec<_>>();
+    let replies =
+        world.keep_all(2, &KeepAlive { leases: vec![lease.clone(); 40], ..KeepAlive::default() });
+    let seen = replies
+        .into_iter()
+        .flat_map(|reply| reply.unwrap().lost)
+        .map(|record| record.id)
+        .collect::<Vec<_>>();
     assert_eq!(seen.len(), 1_000);
     assert_eq!(lost(&mut world, 2, &lease, &seen).len(), 200);
 }
@@ -131,9 +145,13 @@ fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
     world.run(100);
     world.cut(&[&[1], &[2]]);
     world.run(4_000);
-    let Outcome::Granted { hides, .. } = world.register(2, "y", "new") else { panic!("it is free") };
+    let Outcome::Granted { hides, .. } = world.register(2, "y", "new") else {
+        panic!("it is free")
+    };
     assert_eq!(hides, None);
-    let Outcome::Granted { hides, .. } = world.register(2, "x", "new") else { panic!("it is free here") };
+    let Outcome::Granted { hides, .. } = world.register(2, "x", "new") else {
+        panic!("it is free here")
+    };
     assert_eq!(hides, Some(HiddenOwner { owner: "away".parse().unwrap(), token: first.token }));
 }
 
@@ -158,7 +176,10 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
         assert_eq!(world.query_hidden(2, &whereis("x", token)), Answer::Entry(hidden.clone()));
     }
     let names = Query::Names { page: Page::default() };
-    assert_eq!(world.query_hidden(2, &names), Answer::Entries { entries: vec![hidden], next: None });
+    assert_eq!(
+        world.query_hidden(2, &names),
+        Answer::Entries { entries: vec![hidden], next: None }
+    );
     let Answer::Entries { entries, .. } = world.query_hidden(2, &members) else { panic!("a list") };
     assert!(matches!(&entries[..], [Entry { hidden: true, .. }]), "{entries:?}");
     assert_eq!(world.query(2, &members), Answer::Entries { entries: Vec::new(), next: None });
@@ -245,5 +266,9 @@ fn one_grant_that_two_nodes_withdraw_has_one_record() {
     let by = OpId { run: Run { node: 3, bits: 7 }, number: 1 };
     records.acknowledge(early.loser(), early.stamp.id, by, &VersionVector::default());
     records.add(late);
-    assert_eq!((records.count(), records.lost(&lease).count()), (1, 0), "acknowledged is acknowledged");
+    assert_eq!(
+        (records.count(), records.lost(&lease).count()),
+        (1, 0),
+        "acknowledged is acknowledged"
+    );
 }

@@ -36,7 +36,9 @@ fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
     assert!(!world.nodes[&3].is_serving(), "it would show an empty registry");
     // Once admitted, it first asks its peers for their state.
     world.heal();
-    world.with(3, |core, now, effects| core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects));
+    world.with(3, |core, now, effects| {
+        core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects)
+    });
     assert!(!world.nodes[&3].is_serving());
     let mut waited = 0;
     while !world.nodes[&3].is_serving() {
@@ -48,7 +50,9 @@ fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
     // A node that finds no peer is alone, and waits no longer than any other.
     world.cut(&[&[1, 2], &[3]]);
     world.start(3, true);
-    world.with(3, |core, now, effects| core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects));
+    world.with(3, |core, now, effects| {
+        core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects)
+    });
     world.run(1_900);
     assert!(!world.nodes[&3].is_serving());
     world.run(200);
@@ -77,7 +81,11 @@ fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     world.run(100);
     world.kill(4);
     world.run_keeping(6_000, 1, &moved);
-    assert_eq!(world.lease_state(1, &abandoned), LeaseState::Hidden, "a node that may return is waited for");
+    assert_eq!(
+        world.lease_state(1, &abandoned),
+        LeaseState::Hidden,
+        "a node that may return is waited for"
+    );
     remain(&mut world, &[1, 2, 3], &[4]);
     world.run_keeping(1_000, 1, &moved);
     world.heal();
@@ -91,7 +99,10 @@ fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     for name in ["moved", "plain"] {
         assert_eq!(world.owners(name), vec![Some("o".to_owned()); 3]);
     }
-    assert_eq!(world.execute(2, unregister("plain", Some(plain.token))), Outcome::Ended(EndTime::Now));
+    assert_eq!(
+        world.execute(2, unregister("plain", Some(plain.token))),
+        Outcome::Ended(EndTime::Now)
+    );
     world.run(500);
     world.verdict()
 }

@@ -1,7 +1,8 @@
 //! The scenarios of docs/protocol.md. Each one breaks an implementation that lacks its rule.
 
 use quorate_api::{
-    Action, Answer, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query, Refusal, Token,
+    Action, Answer, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query,
+    Refusal, Token,
 };
 
 use super::world::{SimConfig, World, granted, register, unregister, whereis};
@@ -41,7 +42,9 @@ fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
     world.run(1_000);
     let taken = granted(world.execute(3, register("x", "three", Condition::Takeover)));
     world.run_keeping(3_000, 1, &lease);
-    let Outcome::Granted { hides, .. } = world.register(2, "x", "two") else { panic!("it is free here") };
+    let Outcome::Granted { hides, .. } = world.register(2, "x", "two") else {
+        panic!("it is free here")
+    };
     assert_eq!(hides, Some(HiddenOwner { owner: "one".parse().unwrap(), token: g1.token }));
     let rank = |world: &World, token| Rank::of(RankPolicy::Oldest, world.grant(token));
     assert!(rank(&world, taken.token) < rank(&world, g1.token), "a takeover is above its victim");
@@ -54,7 +57,8 @@ fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
 
 #[test]
 fn a4_under_the_newest_policy_a_takeover_outranks_the_grant_it_replaced() {
-    let mut world = World::new(3, 2, SimConfig { policy: RankPolicy::Newest, ..SimConfig::default() });
+    let mut world =
+        World::new(3, 2, SimConfig { policy: RankPolicy::Newest, ..SimConfig::default() });
     world.skew(1, 60_000);
     granted(world.register(1, "x", "ahead"));
     world.run(100);
@@ -97,11 +101,14 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
     world.cut(&[&[1], &[2], &[3], &[4, 5]]);
     world.run(2_500);
     // Node 2 is reachable again, node 4 not yet. Node 4's operations arrive before node 2's.
-    let operations = world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
+    let operations =
+        world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
     world.cut(&[&[1, 2], &[3], &[4, 5]]);
     run_until_catching_up(&mut world, 1, 2);
     assert_eq!(world.liveness(1, 4), Liveness::Down);
-    world.with(1, |core, now, effects| core.handle(2, None, Message::Push { operations }, now, effects));
+    world.with(1, |core, now, effects| {
+        core.handle(2, None, Message::Push { operations }, now, effects)
+    });
     assert_eq!(world.nodes[&1].map().grants.names().values().next().unwrap().all().len(), 2);
     world.heal();
     world.run(5_000);
@@ -155,8 +162,11 @@ fn a6_the_lowest_live_node_withdraws_for_a_home_that_is_away() {
     world.run(5_000);
     granted(world.register(4, "x", "second"));
     // Node 4's grant reaches one node, and node 4 is gone before it can resolve any conflict.
-    let operations = world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
-    world.with(3, |core, now, effects| core.handle(1, None, Message::Push { operations }, now, effects));
+    let operations =
+        world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
+    world.with(3, |core, now, effects| {
+        core.handle(1, None, Message::Push { operations }, now, effects)
+    });
     world.kill(4);
     world.run(5_000);
     world.holds();
@@ -176,7 +186,11 @@ fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_own
     world.kill(3);
     world.run(40_000);
     assert_eq!((world.owners("db"), world.status(1).members), (all("old", 2), 1));
-    let leave = Action::Leave { group: "g".parse().unwrap(), member: "old:80".parse().unwrap(), token: None };
+    let leave = Action::Leave {
+        group: "g".parse().unwrap(),
+        member: "old:80".parse().unwrap(),
+        token: None,
+    };
     assert_eq!(world.execute(1, leave), Outcome::Ended(EndTime::Now));
     granted(world.execute(1, register("db", "new", Condition::Takeover)));
     for node in [2, 3] {
@@ -223,7 +237,10 @@ fn a7_the_same_owner_on_both_sides_is_no_conflict() {
     world.holds();
     assert!(world.losers(1).is_empty());
     // It is listed once, with the better rank. Both tokens still identify the grant.
-    let Answer::Entries { entries, .. } = world.query(1, &Query::Names { page: Page::default() }) else { panic!() };
+    let Answer::Entries { entries, .. } = world.query(1, &Query::Names { page: Page::default() })
+    else {
+        panic!()
+    };
     assert_eq!(entries.len(), 1);
     assert_eq!(entries[0].token, left.token);
     assert_eq!(world.status(1).names, 1);
@@ -233,7 +250,10 @@ fn a7_the_same_owner_on_both_sides_is_no_conflict() {
     assert_eq!(world.execute(1, unregister("x", Some(right.token))), Outcome::Ended(EndTime::Now));
     world.run(100);
     assert_eq!(world.owners("x"), [None, None], "any of the tokens ends all");
-    assert_eq!(world.execute(2, unregister("x", Some(left.token))), Outcome::Ended(EndTime::Before));
+    assert_eq!(
+        world.execute(2, unregister("x", Some(left.token))),
+        Outcome::Ended(EndTime::Before)
+    );
 }
 
 #[test]
@@ -266,7 +286,10 @@ fn a_token_that_was_never_issued_is_refused() {
         Token::Cp(1),
     ] {
         let refused = world.execute(2, unregister("x", Some(forged)));
-        assert!(matches!(refused, Outcome::Refused(Refusal::TokenStale { current: Some(_) })), "{forged}: {refused:?}");
+        assert!(
+            matches!(refused, Outcome::Refused(Refusal::TokenStale { current: Some(_) })),
+            "{forged}: {refused:?}"
+        );
     }
     assert_eq!(world.owners("x"), all("a", 2));
 }
@@ -305,7 +328,9 @@ fn t5_a_forged_token_does_not_end_a_grant_in_flight_with_the_same_number() {
     world.run(100);
     world.cut(&[&[1], &[2]]);
     let stranger = granted(world.register(1, "stranger", "s"));
-    for (name, token) in [("x", next_token(&entry)), ("stranger", next_token(&entry)), ("x", stranger.token)] {
+    for (name, token) in
+        [("x", next_token(&entry)), ("stranger", next_token(&entry)), ("x", stranger.token)]
+    {
         assert_eq!(world.execute(2, unregister(name, Some(token))), Outcome::Ended(EndTime::Now));
     }
     world.run(3_000);
@@ -358,10 +383,18 @@ fn conditions_are_checked_in_the_contracts_order() {
     let first = granted(world.execute(1, register("x", "a", Condition::Absent)));
     let exists = world.execute(1, register("x", "a", Condition::Absent));
     assert!(matches!(exists, Outcome::Refused(Refusal::NameExists { .. })));
-    assert_eq!(world.register(1, "x", "a"), Outcome::Held { entry: first.clone() }, "the same owner, the same token");
+    assert_eq!(
+        world.register(1, "x", "a"),
+        Outcome::Held { entry: first.clone() },
+        "the same owner, the same token"
+    );
     let handed = granted(world.execute(1, register("x", "b", Condition::Token(first.token))));
     let retried = world.execute(1, register("x", "b", Condition::Token(first.token)));
-    assert_eq!(retried, Outcome::Held { entry: handed.clone() }, "a retried hand-over finds its grant");
+    assert_eq!(
+        retried,
+        Outcome::Held { entry: handed.clone() },
+        "a retried hand-over finds its grant"
+    );
     let stale = world.execute(1, register("x", "c", Condition::Token(first.token)));
     assert!(matches!(stale, Outcome::Refused(Refusal::TokenStale { .. })));
     let changed = world.execute(
@@ -430,7 +463,10 @@ fn a13_a_node_waits_for_a_slow_state_transfer_while_it_makes_progress() {
         let name = format!("n{at}").parse().unwrap();
         let owner = "o".parse().unwrap();
         let condition = Condition::Free;
-        granted(world.execute(1, Action::Register { name, owner, meta: meta.clone(), lease: None, condition }));
+        granted(world.execute(
+            1,
+            Action::Register { name, owner, meta: meta.clone(), lease: None, condition },
+        ));
     }
     world.run(1_000);
     // About seven pages.
@@ -503,7 +539,9 @@ fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
     world.cut(&[&[1, 2], &[3]]);
     world.restart(1);
     run_until_catching_up(&mut world, 1, 2);
-    world.with(1, |core, now, effects| core.handle(2, None, Message::Push { operations }, now, effects));
+    world.with(1, |core, now, effects| {
+        core.handle(2, None, Message::Push { operations }, now, effects)
+    });
     world.run(1_000);
     assert_eq!(world.losers(1), Vec::<String>::new());
     world.run(2_000);
@@ -512,7 +550,11 @@ fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
 
 #[test]
 fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations() {
-    let mut world = World::new(1, 2, SimConfig { kept_operations: 20, page_bytes: 500, ..SimConfig::default() });
+    let mut world = World::new(
+        1,
+        2,
+        SimConfig { kept_operations: 20, page_bytes: 500, ..SimConfig::default() },
+    );
     for number in 0..200 {
         granted(world.register(1, &format!("old-{number}"), "o"));
     }
@@ -528,7 +570,11 @@ fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations
 #[test]
 fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
     for seed in 0..8 {
-        let mut world = World::new(seed, 3, SimConfig { kept_operations: 5, page_bytes: 500, ..SimConfig::default() });
+        let mut world = World::new(
+            seed,
+            3,
+            SimConfig { kept_operations: 5, page_bytes: 500, ..SimConfig::default() },
+        );
         for number in 0..100 {
             granted(world.register(1, &format!("n{number}"), "o"));
             world.run(15);

@@ -85,7 +85,9 @@ impl Script {
         let world = &mut self.0;
         Ok(match command {
             ScriptCommand::Cut(sides) => {
-                let side = |nodes: &String| nodes.split(' ').map(str::parse).collect::<Result<Vec<NodeId>, _>>();
+                let side = |nodes: &String| {
+                    nodes.split(' ').map(str::parse).collect::<Result<Vec<NodeId>, _>>()
+                };
                 let sides = sides.iter().map(side).collect::<Result<Vec<_>, _>>()?;
                 world.cut(&sides.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 String::new()
@@ -112,14 +114,19 @@ impl Script {
             ScriptCommand::Register { node, name, owner, lease: Some(lease) } => {
                 outcome_text(&world.register_with(node, &name, &owner, &lease.parse()?))
             }
-            ScriptCommand::Unregister { node, name } => outcome_text(&world.execute(node, unregister(&name, None))),
+            ScriptCommand::Unregister { node, name } => {
+                outcome_text(&world.execute(node, unregister(&name, None)))
+            }
             ScriptCommand::Owners(name) => {
                 let nodes = world.nodes.keys().zip(world.owners(&name));
-                let owners = nodes.map(|(node, owner)| format!("{node}: {}", owner.as_deref().unwrap_or("nobody")));
+                let owners = nodes.map(|(node, owner)| {
+                    format!("{node}: {}", owner.as_deref().unwrap_or("nobody"))
+                });
                 owners.collect::<Vec<_>>().join(", ")
             }
             ScriptCommand::Lease { node, id, ttl } => {
-                let create = Action::CreateLease { lease: Some(id.parse()?), ttl_ms: ttl, credential: None };
+                let create =
+                    Action::CreateLease { lease: Some(id.parse()?), ttl_ms: ttl, credential: None };
                 outcome_text(&world.execute(node, create))
             }
             ScriptCommand::Keep { node, id, seen } => {
@@ -128,10 +135,9 @@ impl Script {
                 let keep = KeepAlive { leases: vec![id.parse()?], seen, ..KeepAlive::default() };
                 match world.keep_all(node, &keep).remove(0) {
                     Ok(reply) => {
-                        let lost = reply
-                            .lost
-                            .iter()
-                            .map(|record| format!(", lost {} to {}", record.name, record.winner.owner));
+                        let lost = reply.lost.iter().map(|record| {
+                            format!(", lost {} to {}", record.name, record.winner.owner)
+                        });
                         format!("{} ms left{}", reply.expires_in_ms, lost.collect::<String>())
                     }
                     Err(refusal) => refusal_text(&refusal),
@@ -141,7 +147,10 @@ impl Script {
                 let records = world.nodes[&node].conflicts(None, 100);
                 let records = records.iter().map(|record| {
                     let seen = if record.acknowledged { " (seen)" } else { "" };
-                    format!("{}: {} lost to {}{seen}", record.name, record.loser.owner, record.winner.owner)
+                    format!(
+                        "{}: {} lost to {}{seen}",
+                        record.name, record.loser.owner, record.winner.owner
+                    )
                 });
                 list(records)
             }
@@ -180,7 +189,9 @@ fn change_text(change: &Change) -> String {
     match change {
         Change::Registered { entry, .. } => text(entry, "registered"),
         Change::Updated { entry, .. } => text(entry, "updated"),
-        Change::Ended { entry, reason: EndReason::Conflict { .. } } => text(entry, "lost a conflict"),
+        Change::Ended { entry, reason: EndReason::Conflict { .. } } => {
+            text(entry, "lost a conflict")
+        }
         Change::Ended { entry, reason } => text(entry, &format!("ended ({reason:?})")),
         Change::Joined { entry } => text(entry, "joined"),
         Change::Left { entry, .. } => text(entry, "left"),

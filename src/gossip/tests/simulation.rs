@@ -16,7 +16,8 @@ pub fn cut_at_random(world: &mut World, size: u64, rng: &mut StdRng) -> Option<N
     match rng.random_range(0..9) {
         0..=2 => {
             let left = rng.random_range(1..(1u64 << size) - 1);
-            let (a, b): (Vec<NodeId>, Vec<NodeId>) = (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
+            let (a, b): (Vec<NodeId>, Vec<NodeId>) =
+                (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
             world.cut(&[&a, &b]);
         }
         3 => world.cut(&alone),
@@ -25,7 +26,9 @@ pub fn cut_at_random(world: &mut World, size: u64, rng: &mut StdRng) -> Option<N
             world.cut_but_for(bridge, &alone);
             return Some(bridge);
         }
-        6 => (0..size).for_each(|_| world.cut_one_way(rng.random_range(1..=size), rng.random_range(1..=size))),
+        6 => (0..size).for_each(|_| {
+            world.cut_one_way(rng.random_range(1..=size), rng.random_range(1..=size))
+        }),
         7 => world.cut_to_chain(),
         _ => {}
     }
@@ -83,10 +86,19 @@ fn storm(seed: u64, config: SimConfig, kills: bool) -> World {
     world
 }
 
-pub fn command(world: &mut World, node: NodeId, rng: &mut StdRng, tokens: &mut Vec<(String, Token)>) {
+pub fn command(
+    world: &mut World,
+    node: NodeId,
+    rng: &mut StdRng,
+    tokens: &mut Vec<(String, Token)>,
+) {
     let name = format!("n{}", rng.random_range(0..5));
     // Most owners belong to one node, and some are shared: the same owner twice is not a conflict.
-    let owner = if rng.random_bool(0.2) { "roaming".to_owned() } else { format!("o{node}-{}", rng.random_range(0..2)) };
+    let owner = if rng.random_bool(0.2) {
+        "roaming".to_owned()
+    } else {
+        format!("o{node}-{}", rng.random_range(0..2))
+    };
     let token = (!tokens.is_empty()).then(|| tokens[rng.random_range(0..tokens.len())].clone());
     let member = format!("m{}", rng.random_range(0..3)).parse().unwrap();
     let group = format!("g{}", rng.random_range(0..2)).parse().unwrap();
@@ -117,7 +129,10 @@ pub fn command(world: &mut World, node: NodeId, rng: &mut StdRng, tokens: &mut V
     };
     if let (Outcome::Granted { entry, .. }, Some(name)) = (world.execute(node, action), key) {
         let shown = world.query(node, &whereis(&name, Some(entry.token)));
-        assert!(matches!(shown, Answer::Entry(_)) || world.is_flawed(), "a node shows its own write: {shown:?}");
+        assert!(
+            matches!(shown, Answer::Entry(_)) || world.is_flawed(),
+            "a node shows its own write: {shown:?}"
+        );
         tokens.push((name, entry.token));
     }
 }
@@ -139,7 +154,8 @@ pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> SimConfig {
 /// Returns the seeds that a test tries: `usual` of them, or as many as QUORATE_SEEDS says. They
 /// begin at QUORATE_FIRST_SEED, if it is set.
 pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
-    let setting = |name, usual| std::env::var(name).map_or(usual, |number| number.parse().expect("a number"));
+    let setting =
+        |name, usual| std::env::var(name).map_or(usual, |number| number.parse().expect("a number"));
     let first = setting("QUORATE_FIRST_SEED", first);
     first..first + setting("QUORATE_SEEDS", usual)
 }
@@ -162,7 +178,8 @@ fn after_any_storm_all_nodes_agree_on_the_live_entries() {
 #[test]
 fn nodes_converge_with_a_very_short_operation_log() {
     for seed in seeds(1_000, 30) {
-        let config = SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
+        let config =
+            SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
         // The simulation reads a command's operations from the log. Twelve are enough for that, but
         // seldom for a peer.
         storm(seed, config, false).holds();
@@ -173,7 +190,12 @@ fn nodes_converge_with_a_very_short_operation_log() {
 fn nodes_that_lose_their_state_take_it_back() {
     for seed in seeds(2_000, 50) {
         let kept_operations = if seed % 2 == 0 { 10_000 } else { 12 };
-        storm(seed, SimConfig { kept_operations, ..rough(RankPolicy::Oldest, GossipFlaws::default()) }, true).holds();
+        storm(
+            seed,
+            SimConfig { kept_operations, ..rough(RankPolicy::Oldest, GossipFlaws::default()) },
+            true,
+        )
+        .holds();
     }
 }
 
@@ -181,7 +203,11 @@ fn nodes_that_lose_their_state_take_it_back() {
 fn one_seed_gives_one_run() {
     let run = || {
         let world = storm(7, rough(RankPolicy::Oldest, GossipFlaws::default()), true);
-        world.nodes.iter().map(|(node, core)| (world.status(*node), core.version().clone())).collect::<Vec<_>>()
+        world
+            .nodes
+            .iter()
+            .map(|(node, core)| (world.status(*node), core.version().clone()))
+            .collect::<Vec<_>>()
     };
     assert_eq!(run(), run());
 }
@@ -189,14 +215,16 @@ fn one_seed_gives_one_run() {
 #[test]
 fn a_node_that_never_resolves_is_convicted() {
     let flaws = GossipFlaws { never_resolve: true, ..GossipFlaws::default() };
-    let convicted = (0..10).filter(|seed| storm(*seed, rough(RankPolicy::Oldest, flaws), false).verdict().is_err());
+    let convicted = (0..10)
+        .filter(|seed| storm(*seed, rough(RankPolicy::Oldest, flaws), false).verdict().is_err());
     assert!(convicted.count() > 5);
 }
 
 #[test]
 fn a_state_transfer_without_a_version_vector_is_convicted() {
     let flaws = GossipFlaws { transfer_without_version: true, ..GossipFlaws::default() };
-    let convicted = (0..10).filter_map(|seed| storm(seed, rough(RankPolicy::Oldest, flaws), false).verdict().err());
+    let convicted = (0..10)
+        .filter_map(|seed| storm(seed, rough(RankPolicy::Oldest, flaws), false).verdict().err());
     let returned = convicted.filter(|wrong| wrong.contains("has ended")).count();
     assert!(returned > 5, "{returned}");
 }
@@ -205,7 +233,9 @@ fn a_state_transfer_without_a_version_vector_is_convicted() {
 fn a_state_of_pages_from_different_transfers_is_convicted() {
     let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
     let config = SimConfig { kept_operations: 12, twice: 0.3, ..rough(RankPolicy::Oldest, flaws) };
-    find_seed(34, |seed| storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost")));
+    find_seed(34, |seed| {
+        storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost"))
+    });
 }
 
 /// Returns a cluster in which each node has made a lease and a name.
@@ -239,7 +269,12 @@ fn a_registration_at_fifteen_nodes_costs_less_than_5_kb() {
             world.register(1, "service/billing/eu-west-1/000001", "10.0.0.1:8080");
         }
         let sent = traffic(&mut world, 1);
-        assert!(world.owners("service/billing/eu-west-1/000001").iter().all(|owner| owner.is_some() == registers));
+        assert!(
+            world
+                .owners("service/billing/eu-west-1/000001")
+                .iter()
+                .all(|owner| owner.is_some() == registers)
+        );
         sent
     });
     let messages = busy.0 - idle.0;

@@ -25,7 +25,9 @@ impl Watchers {
     pub fn follow(&mut self, core: &Core, events: &[ChangeSet], now: Now) {
         if self.wrong.is_none() {
             let checked = self.check(core, events, now);
-            self.wrong = checked.err().map(|why| format!("the watcher of {} after {} ms: {why}", core.run(), now.ms));
+            self.wrong = checked
+                .err()
+                .map(|why| format!("the watcher of {} after {} ms: {why}", core.run(), now.ms));
         }
     }
 
@@ -42,7 +44,11 @@ impl Watchers {
             }
         }
         if records.len() != core.map().records.count() {
-            return Err(format!("it got {} records of {}", records.len(), core.map().records.count()));
+            return Err(format!(
+                "it got {} records of {}",
+                records.len(),
+                core.map().records.count()
+            ));
         }
         if core.map().grants.is_stale() { Ok(()) } else { view.compare(&listed(core, now)) }
     }
@@ -52,7 +58,8 @@ impl Watchers {
 pub fn listed(core: &Core, now: Now) -> View {
     let page = || Page { limit: usize::MAX, ..Page::default() };
     let members = core.map().grants.groups().keys();
-    let members = members.map(|group| Query::Members { group: group.clone(), page: page(), node: None });
+    let members =
+        members.map(|group| Query::Members { group: group.clone(), page: page(), node: None });
     let list = |query| match core.query(&query, false, now) {
         Answer::Entries { entries, next: None } => entries,
         other => panic!("{other:?}"),

@@ -33,7 +33,11 @@ impl Callers {
         let group = text("g");
         let member = text(&format!("m{}", rng.random_range(0..3)));
         let meta = text(&format!("{{\"at\":{}}}", rng.random_range(0..3)));
-        let lease = self.leases.choose(rng).filter(|_| rng.random_bool(0.8)).map(|(lease, _)| lease.clone());
+        let lease = self
+            .leases
+            .choose(rng)
+            .filter(|_| rng.random_bool(0.8))
+            .map(|(lease, _)| lease.clone());
         let token = self.tokens.iter().rfind(|(of, _)| *of == name).map(|(_, token)| *token);
         let action = match (rng.random_range(0..20), lease) {
             (0..=1, _) if self.leases.len() < 4 => {
@@ -42,16 +46,22 @@ impl Callers {
             (2, Some(lease)) if rng.random_bool(0.5) => Action::RevokeLease { lease, by: None },
             (2, Some(lease)) => return self.leases.retain(|(kept, _)| *kept != lease),
             (3, Some(lease)) => {
-                return self.leases.iter_mut().filter(|(kept, _)| *kept == lease).for_each(|(_, at)| *at = node);
+                return self
+                    .leases
+                    .iter_mut()
+                    .filter(|(kept, _)| *kept == lease)
+                    .for_each(|(_, at)| *at = node);
             }
             (4, _) => unregister(&name, token.filter(|_| rng.random())),
             (5, _) => Action::Leave { group, member, token: None },
             (6..=11, lease) => Action::Join { group, member, meta, lease },
-            (dice, lease) => Action::register(text(&name), owner, meta, lease).with_condition(match (dice, token) {
-                (12, _) => Condition::Takeover,
-                (13, Some(token)) => Condition::Token(token),
-                _ => Condition::Free,
-            }),
+            (dice, lease) => Action::register(text(&name), owner, meta, lease).with_condition(
+                match (dice, token) {
+                    (12, _) => Condition::Takeover,
+                    (13, Some(token)) => Condition::Token(token),
+                    _ => Condition::Free,
+                },
+            ),
         };
         let is_name = matches!(action, Action::Register { .. });
         if let (Outcome::Granted { entry, .. }, true) = (world.execute(node, action), is_name) {
@@ -63,8 +73,14 @@ impl Callers {
     fn run(&mut self, world: &mut World) {
         for _ in 0..self.rng.random_range(5..40) {
             world.run(self.rng.random_range(1..250));
-            let up = world.nodes.keys().copied().filter(|node| world.nodes[node].is_serving()).collect::<Vec<_>>();
-            self.leases.retain(|(lease, node)| up.contains(node) && world.keep(*node, lease).is_ok());
+            let up = world
+                .nodes
+                .keys()
+                .copied()
+                .filter(|node| world.nodes[node].is_serving())
+                .collect::<Vec<_>>();
+            self.leases
+                .retain(|(lease, node)| up.contains(node) && world.keep(*node, lease).is_ok());
             if let Some(node) = up.choose(&mut self.rng) {
                 self.call(world, *node);
             }
@@ -80,17 +96,20 @@ fn watched_storm(seed: u64, flaws: GossipFlaws) -> Watchers {
     let kept_operations = if seed.is_multiple_of(2) { 10_000 } else { 12 };
     let mut world = World::new(seed, size, SimConfig { kept_operations, ..rough(policy, flaws) });
     world.watchers = Some(Watchers::default());
-    let mut callers = Callers { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
+    let mut callers =
+        Callers { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
     for _ in 0..8 {
         callers.run(&mut world);
         let node = rng.random_range(1..=size);
         let left = rng.random_range(1..(1u64 << size) - 1);
-        let (a, b): (Vec<NodeId>, Vec<NodeId>) = (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
+        let (a, b): (Vec<NodeId>, Vec<NodeId>) =
+            (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
         match rng.random_range(0..9) {
             0..=2 => world.cut(&[&a, &b]),
             3 => world.cut_but_for(node, &[&a, &b]),
             4 => world.kill(node),
-            5 => world.restart((1..=size).find(|node| !world.nodes.contains_key(node)).unwrap_or(node)),
+            5 => world
+                .restart((1..=size).find(|node| !world.nodes.contains_key(node)).unwrap_or(node)),
             _ => world.heal(),
         }
     }
@@ -107,15 +126,21 @@ fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
         assert_eq!(watchers.wrong, None, "seed {seed}");
         kinds.extend(watchers.kinds);
     }
-    let ends = ["given", "lease_expired", "lease_revoked"].map(|why| [format!("ended {why}"), format!("left {why}")]);
+    let ends = ["given", "lease_expired", "lease_revoked"]
+        .map(|why| [format!("ended {why}"), format!("left {why}")]);
     let others = ["registered", "registered with previous", "updated", "joined", "lease_expired"];
     let others = others.into_iter().chain(["conflict", "ended conflict"]).map(str::to_owned);
-    assert_eq!(kinds, ends.into_iter().flatten().chain(others).collect(), "the storms have every kind of change");
+    assert_eq!(
+        kinds,
+        ends.into_iter().flatten().chain(others).collect(),
+        "the storms have every kind of change"
+    );
 }
 
 fn first_error(flaws: GossipFlaws) -> String {
-    let (seed, wrong) =
-        (0..30).find_map(|seed| Some((seed, watched_storm(seed, flaws).wrong?))).expect("none finds it");
+    let (seed, wrong) = (0..30)
+        .find_map(|seed| Some((seed, watched_storm(seed, flaws).wrong?)))
+        .expect("none finds it");
     println!("found with seed {seed}: {wrong}");
     wrong
 }
@@ -139,7 +164,12 @@ fn kinds_at(world: &World, node: NodeId) -> Vec<String> {
 }
 
 fn join(member: &str, meta: &str, lease: &LeaseId) -> Action {
-    Action::Join { group: text("g"), member: text(member), meta: text(meta), lease: Some(lease.clone()) }
+    Action::Join {
+        group: text("g"),
+        member: text(member),
+        meta: text(meta),
+        lease: Some(lease.clone()),
+    }
 }
 
 #[test]
@@ -164,10 +194,19 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
     let token = granted(world.register_with(1, "x", "a", &lease)).token;
     let id = world.grant(token).id;
     world.run(20_000);
-    let removes = |operation: &Operation| matches!(operation, Operation::Remove { grants, .. } if grants.contains(&id));
+    let removes = |operation: &Operation| {
+        matches!(
+            operation,
+            Operation::Remove { grants, .. } if grants.contains(&id)
+        )
+    };
     assert!(world.made.values().any(removes), "it was removed after its lease had ended");
     for node in 1..=3 {
-        assert_eq!(kinds_at(&world, node), ["registered", "lease_expired", "ended lease_expired"], "node {node}");
+        assert_eq!(
+            kinds_at(&world, node),
+            ["registered", "lease_expired", "ended lease_expired"],
+            "node {node}"
+        );
     }
 }
 
@@ -203,8 +242,14 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
     let mut lists = Vec::new();
     let mut list = |world: &World| {
         let core = &world.nodes[&2];
-        let position = core.revision().to_string().split_once('~').map(|(_, position)| OpId::parse(position).unwrap());
-        lists.extend(position.map(|position| (listed(core, world.now(2)), position.number as usize)));
+        let position = core
+            .revision()
+            .to_string()
+            .split_once('~')
+            .map(|(_, position)| OpId::parse(position).unwrap());
+        lists.extend(
+            position.map(|position| (listed(core, world.now(2)), position.number as usize)),
+        );
     };
     list(&world);
     while !world.nodes[&2].map().grants.is_stale() {
@@ -240,10 +285,14 @@ fn a10_a_filtered_watch_gets_the_expiry_of_a_lease_only_with_an_entry_of_that_le
     let both = Arc::new(world.events[&2].last().unwrap().clone());
     assert_eq!(both.changes.len(), 4, "both leases are hidden in one step: {both:?}");
     let part = |names: &[&str]| {
-        Filter { names: names.iter().map(|name| text(name)).collect(), ..Filter::default() }.apply(&both)
+        Filter { names: names.iter().map(|name| text(name)).collect(), ..Filter::default() }
+            .apply(&both)
     };
     let changes = part(&["mine"]).unwrap().changes.clone();
-    assert!(matches!(&changes[..], [Change::LeaseExpired { lease }, Change::Ended { .. }] if *lease == mine));
+    assert!(matches!(
+        &changes[..],
+        [Change::LeaseExpired { lease }, Change::Ended { .. }] if *lease == mine
+    ));
     assert!(Arc::ptr_eq(&part(&["mine", "other"]).unwrap(), &both));
     assert_eq!(part(&["neither"]), None);
 }

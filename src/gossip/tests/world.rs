@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId, Meta, NodeId, Outcome,
-    Query, Refusal, Token,
+    Action, Answer, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId,
+    Meta, NodeId, Outcome, Query, Refusal, Token,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -150,7 +150,10 @@ impl World {
 
     pub fn now(&self, node: NodeId) -> Now {
         let skew = self.skew_ms.get(&node).copied().unwrap_or(0);
-        Now { ms: self.now_ms - self.began_ms[&node], wall_ms: (EPOCH_MS + self.now_ms).saturating_add_signed(skew) }
+        Now {
+            ms: self.now_ms - self.began_ms[&node],
+            wall_ms: (EPOCH_MS + self.now_ms).saturating_add_signed(skew),
+        }
     }
 
     /// Starts a node as a new process without state.
@@ -202,7 +205,9 @@ impl World {
 
     /// Returns the nodes that answer clients.
     pub fn serving(&self) -> Vec<NodeId> {
-        (1..=self.size).filter(|node| self.is_running(*node) && self.nodes[node].is_serving()).collect()
+        (1..=self.size)
+            .filter(|node| self.is_running(*node) && self.nodes[node].is_serving())
+            .collect()
     }
 
     fn is_running(&self, node: NodeId) -> bool {
@@ -250,9 +255,12 @@ impl World {
 
     /// Returns whether a peer's messages reach a node.
     fn is_linked(&self, at: NodeId, peer: NodeId) -> bool {
-        let up =
-            self.nodes.contains_key(&at) && self.nodes.contains_key(&peer) && !self.cut_links.contains(&(peer, at));
-        up && (self.side[&at] == self.side[&peer] || self.bridge == Some(at) || self.bridge == Some(peer))
+        let up = self.nodes.contains_key(&at)
+            && self.nodes.contains_key(&peer)
+            && !self.cut_links.contains(&(peer, at));
+        up && (self.side[&at] == self.side[&peer]
+            || self.bridge == Some(at)
+            || self.bridge == Some(peer))
     }
 
     /// Sends the messages again that have waited at a cut link.
@@ -284,7 +292,8 @@ impl World {
         let bytes = envelope.encode();
         self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len());
         for _ in 0..1 + u64::from(self.rng.random_bool(self.config.twice)) {
-            let page_ms = if matches!(envelope.message, Message::State(_)) { self.page_ms } else { 0 };
+            let page_ms =
+                if matches!(envelope.message, Message::State(_)) { self.page_ms } else { 0 };
             let after = page_ms + self.rng.random_range(1..=self.config.delay_ms_max);
             let envelope = Box::new(Envelope::decode(&bytes).expect("what was encoded"));
             self.later(after, SimEvent::Message { from, to, envelope });
@@ -292,7 +301,11 @@ impl World {
     }
 
     /// Calls a node's core, and carries out its effects.
-    pub fn with<T>(&mut self, node: NodeId, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
+    pub fn with<T>(
+        &mut self,
+        node: NodeId,
+        work: impl FnOnce(&mut Core, Now, &mut Effects) -> T,
+    ) -> T {
         let now = self.now(node);
         let core = self.nodes.get_mut(&node).expect("the node is up");
         let mut effects = Effects::new();
@@ -305,9 +318,14 @@ impl World {
         }
         for effect in effects {
             match effect {
-                Effect::Send { to, relay, message } => self.send(node, to, Envelope { relay, message }),
+                Effect::Send { to, relay, message } => {
+                    self.send(node, to, Envelope { relay, message })
+                }
                 Effect::Unfinished => self.later(1, SimEvent::Tick(node)),
-                Effect::Changed | Effect::Confirmed | Effect::Certainty | Effect::Applied { .. } => {}
+                Effect::Changed
+                | Effect::Confirmed
+                | Effect::Certainty
+                | Effect::Applied { .. } => {}
             }
         }
         result
@@ -323,7 +341,8 @@ impl World {
                     break;
                 }
                 let Some(operation) = core.kept_operation(id).cloned() else { break };
-                if let Operation::Remove { reason: RemoveReason::Conflict(defeat), .. } = &operation {
+                if let Operation::Remove { reason: RemoveReason::Conflict(defeat), .. } = &operation
+                {
                     let rank = |token| match self.made.get(&OpId::of(token)) {
                         Some(Operation::Add(grant)) => Some(Rank::of(self.config.policy, grant)),
                         _ => None,
@@ -331,7 +350,8 @@ impl World {
                     let loser = rank(&defeat.loser.1);
                     let winner = rank(&defeat.winner.1);
                     if loser.is_none() || winner.is_none() {
-                        self.wrong.push(format!("{id}: somebody was withdrawn who was never there"));
+                        self.wrong
+                            .push(format!("{id}: somebody was withdrawn who was never there"));
                     } else if loser < winner {
                         self.wrong.push(format!("{id}: the better one was withdrawn"));
                     }
@@ -426,8 +446,14 @@ impl World {
     }
 
     /// Keeps leases alive through a node, which first looks for those that it does not know.
-    pub fn keep_all(&mut self, node: NodeId, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
-        let is_decided = |world: &Self| keep.leases.iter().all(|lease| world.nodes[&node].leases().is_decided(lease));
+    pub fn keep_all(
+        &mut self,
+        node: NodeId,
+        keep: &KeepAlive,
+    ) -> Vec<Result<KeepAliveReply, Refusal>> {
+        let is_decided = |world: &Self| {
+            keep.leases.iter().all(|lease| world.nodes[&node].leases().is_decided(lease))
+        };
         if !is_decided(self) {
             self.with(node, |core, now, effects| {
                 keep.leases.iter().for_each(|lease| core.look_for(lease, now, effects))
@@ -440,11 +466,26 @@ impl World {
         self.with(node, |core, now, _| core.keep_alive(keep, now))
     }
 
-    pub fn register_with(&mut self, node: NodeId, name: &str, owner: &str, lease: &LeaseId) -> Outcome {
+    pub fn register_with(
+        &mut self,
+        node: NodeId,
+        name: &str,
+        owner: &str,
+        lease: &LeaseId,
+    ) -> Outcome {
         let name = name.parse().unwrap();
         let owner = owner.parse().unwrap();
         let lease = Some(lease.clone());
-        self.execute(node, Action::Register { name, owner, meta: Meta::empty(), lease, condition: Condition::Free })
+        self.execute(
+            node,
+            Action::Register {
+                name,
+                owner,
+                meta: Meta::empty(),
+                lease,
+                condition: Condition::Free,
+            },
+        )
     }
 
     pub fn liveness(&self, at: NodeId, peer: NodeId) -> Liveness {
@@ -490,7 +531,11 @@ impl World {
 
     /// Returns the losers of all conflict records at a node.
     pub fn losers(&self, node: NodeId) -> Vec<String> {
-        self.nodes[&node].conflicts(None, 1_000).into_iter().map(|record| record.loser.owner.to_string()).collect()
+        self.nodes[&node]
+            .conflicts(None, 1_000)
+            .into_iter()
+            .map(|record| record.loser.owner.to_string())
+            .collect()
     }
 
     pub fn is_flawed(&self) -> bool {

@@ -50,10 +50,13 @@ impl Period {
         if !counts(timeline, op) {
             return Period::NotCounted;
         }
-        let met: Vec<&RecordedFault> = faults.felt().filter(|fault| fault.felt(end).touches(span)).collect();
-        let covers =
-            |fault: &&RecordedFault| fault.in_force(end).is_some_and(|of| of.from <= span.from && span.to <= of.to);
-        let has_sides = |fault: &&RecordedFault| !small_side(fault, &timeline.run.header.nodes).is_empty();
+        let met: Vec<&RecordedFault> =
+            faults.felt().filter(|fault| fault.felt(end).touches(span)).collect();
+        let covers = |fault: &&RecordedFault| {
+            fault.in_force(end).is_some_and(|of| of.from <= span.from && span.to <= of.to)
+        };
+        let has_sides =
+            |fault: &&RecordedFault| !small_side(fault, &timeline.run.header.nodes).is_empty();
         match op.side {
             _ if met.is_empty() => Period::NoFault,
             _ if !met.iter().all(covers) => Period::Changing,
@@ -162,7 +165,9 @@ pub fn find(timeline: &Timeline) -> Availability {
         match period {
             Period::SmallSide => second.small_side.add(op),
             Period::NotCounted => {}
-            Period::NoFault | Period::LargeSide | Period::OtherFault | Period::Changing => second.others.add(op),
+            Period::NoFault | Period::LargeSide | Period::OtherFault | Period::Changing => {
+                second.others.add(op)
+            }
         }
     }
     for ((side, _), has_acked) in has_acked {
@@ -185,13 +190,22 @@ pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
         return false;
     }
     let span = Span { from: op.invoked, to: op.ended.unwrap_or_else(|| timeline.run_end()) };
-    op.outcome == OpOutcome::Ok || !op.node.is_some_and(|node| timeline.faults.stopped_within(node, span))
+    op.outcome == OpOutcome::Ok
+        || !op.node.is_some_and(|node| timeline.faults.stopped_within(node, span))
 }
 
 fn write_gaps(timeline: &Timeline) -> Vec<WriteGap> {
-    let mut acks: Vec<u64> = timeline.ops.iter().filter(|op| is_write(op)).filter_map(ClientOp::acked).collect();
+    let mut acks: Vec<u64> =
+        timeline.ops.iter().filter(|op| is_write(op)).filter_map(ClientOp::acked).collect();
     // If writes never go on, the gap lasts until the last one was tried.
-    acks.extend(timeline.ops.iter().rfind(|op| is_write(op)).filter(|op| op.acked().is_none()).map(|op| op.invoked));
+    acks.extend(
+        timeline
+            .ops
+            .iter()
+            .rfind(|op| is_write(op))
+            .filter(|op| op.acked().is_none())
+            .map(|op| op.invoked),
+    );
     acks.sort_unstable();
     let felt = timeline.faults.felt();
     felt.filter_map(|fault| {

@@ -31,7 +31,9 @@ pub struct ListedRecord {
 
 pub fn find(timeline: &Timeline) -> ConflictFindings {
     let mut by_content: BTreeMap<&Conflict, Vec<NodeId>> = BTreeMap::new();
-    for (node, records) in latest_records(&timeline.reports).into_iter().filter(|(node, _)| timeline.in_core(*node)) {
+    for (node, records) in
+        latest_records(&timeline.reports).into_iter().filter(|(node, _)| timeline.in_core(*node))
+    {
         records.into_iter().for_each(|record| by_content.entry(record).or_default().push(node));
     }
     let mut first_seen: BTreeMap<&str, u64> = BTreeMap::new();
@@ -42,7 +44,8 @@ pub fn find(timeline: &Timeline) -> ConflictFindings {
     }
     let records = by_content.keys().map(|record| &record.id).collect::<BTreeSet<_>>().len();
     let list = by_content.into_iter().map(|(record, nodes)| {
-        let Conflict { id, name, loser: (loser, loser_token), winner: (winner, winner_token) } = record.clone();
+        let Conflict { id, name, loser: (loser, loser_token), winner: (winner, winner_token) } =
+            record.clone();
         let first_seen = first_seen.get(id.as_str()).copied().unwrap_or(0);
         ListedRecord { id, name, loser, loser_token, winner, winner_token, nodes, first_seen }
     });

@@ -64,14 +64,20 @@ struct Round {
 pub fn find(timeline: &Timeline) -> Convergence {
     let writes = writes(timeline);
     let rounds = rounds(timeline, &writes);
-    let mut found = Convergence { differing_at_end: differing_at_end(timeline), ..Convergence::default() };
+    let mut found =
+        Convergence { differing_at_end: differing_at_end(timeline), ..Convergence::default() };
     for fault in timeline.faults.felt() {
         let Some(end) = fault.end else { continue };
         let healed = end.to;
         let still = |other: &&RecordedFault| {
             !other.lasts && other.id != fault.id && other.felt(timeline.run_end()).from <= healed
         };
-        if timeline.faults.felt().filter(still).any(|other| other.felt(timeline.run_end()).to > healed) {
+        if timeline
+            .faults
+            .felt()
+            .filter(still)
+            .any(|other| other.felt(timeline.run_end()).to > healed)
+        {
             continue;
         }
         let until = timeline.faults.next_begin(healed);
@@ -87,7 +93,10 @@ pub fn find(timeline: &Timeline) -> Convergence {
             fault: fault.id,
             kind: fault.kind.clone(),
             at_ms: ms(healed),
-            differed_until_ms: after.iter().rfind(|r| !r.differing.is_empty()).map(|r| ms(r.span.to - healed)),
+            differed_until_ms: after
+                .iter()
+                .rfind(|r| !r.differing.is_empty())
+                .map(|r| ms(r.span.to - healed)),
             agreed_after_ms: agreed_from.map(|round| ms(round.span.to - healed)),
             watched_ms: ms(until - healed),
             comparisons: after.len(),
@@ -115,7 +124,10 @@ type Writes<'a> = HashMap<ObjectKey<'a>, Vec<Span>>;
 fn writes<'a>(timeline: &Timeline<'a>) -> Writes<'a> {
     let mut writes: Writes = HashMap::new();
     for op in timeline.ops.iter().filter(|op| op.changes()) {
-        writes.entry(op.key()).or_default().push(Span { from: op.invoked, to: op.ended.unwrap_or(op.invoked) });
+        writes
+            .entry(op.key())
+            .or_default()
+            .push(Span { from: op.invoked, to: op.ended.unwrap_or(op.invoked) });
     }
     for (key, from, to) in timeline.expiries() {
         writes.entry(key).or_default().push(Span { from, to });
@@ -129,8 +141,12 @@ fn rounds(timeline: &Timeline, writes: &Writes) -> Vec<Round> {
     for seen in &timeline.views {
         latest.insert(seen.node, seen);
         let now = Span { from: seen.at, to: seen.at };
-        let up: Vec<NodeId> =
-            timeline.core().iter().copied().filter(|node| !timeline.faults.stopped_within(*node, now)).collect();
+        let up: Vec<NodeId> = timeline
+            .core()
+            .iter()
+            .copied()
+            .filter(|node| !timeline.faults.stopped_within(*node, now))
+            .collect();
         let fresh: Vec<&Observation> = up
             .iter()
             .filter_map(|node| latest.get(node).copied())
@@ -143,15 +159,26 @@ fn rounds(timeline: &Timeline, writes: &Writes) -> Vec<Round> {
             !writes.get(&key).is_some_and(|spans| spans.iter().any(|write| write.touches(recent)))
         };
         let (distinct, differing) = compare(&fresh, quiet);
-        rounds.push(Round { span, nodes: fresh.len(), complete: fresh.len() == up.len(), distinct, differing });
+        rounds.push(Round {
+            span,
+            nodes: fresh.len(),
+            complete: fresh.len() == up.len(),
+            distinct,
+            differing,
+        });
     }
     rounds
 }
 
 /// Returns the number of different views, and the keys on which they differ.
-fn compare(views: &[&Observation], counts: impl Fn(ObjectKey) -> bool) -> (usize, BTreeSet<String>) {
-    let names: BTreeSet<&str> = views.iter().flat_map(|seen| seen.view.names.keys().map(String::as_str)).collect();
-    let groups: BTreeSet<&str> = views.iter().flat_map(|seen| seen.view.groups.keys().map(String::as_str)).collect();
+fn compare(
+    views: &[&Observation],
+    counts: impl Fn(ObjectKey) -> bool,
+) -> (usize, BTreeSet<String>) {
+    let names: BTreeSet<&str> =
+        views.iter().flat_map(|seen| seen.view.names.keys().map(String::as_str)).collect();
+    let groups: BTreeSet<&str> =
+        views.iter().flat_map(|seen| seen.view.groups.keys().map(String::as_str)).collect();
     let mut prints: Vec<Vec<usize>> = vec![Vec::new(); views.len()];
     let mut differing = BTreeSet::new();
     let mut column = |key: &str, classes: Vec<usize>| {
@@ -165,7 +192,9 @@ fn compare(views: &[&Observation], counts: impl Fn(ObjectKey) -> bool) -> (usize
     }
     for group in groups.into_iter().filter(|group| counts(ObjectKey::Group(group))) {
         // A group without members is as good as none.
-        let members = views.iter().map(|seen| seen.view.groups.get(group).filter(|members| !members.is_empty()));
+        let members = views
+            .iter()
+            .map(|seen| seen.view.groups.get(group).filter(|members| !members.is_empty()));
         column(group, classes(members.collect()));
     }
     let distinct: BTreeSet<Vec<usize>> = prints.into_iter().collect();
@@ -174,7 +203,10 @@ fn compare(views: &[&Observation], counts: impl Fn(ObjectKey) -> bool) -> (usize
 
 /// Returns for each value the index of the first equal one.
 fn classes<T: PartialEq>(values: Vec<T>) -> Vec<usize> {
-    values.iter().map(|value| values.iter().position(|other| other == value).unwrap_or_default()).collect()
+    values
+        .iter()
+        .map(|value| values.iter().position(|other| other == value).unwrap_or_default())
+        .collect()
 }
 
 fn differing_at_end(timeline: &Timeline) -> Vec<String> {
@@ -184,7 +216,10 @@ fn differing_at_end(timeline: &Timeline) -> Vec<String> {
     });
     let views: Vec<&Observation> = last.into_values().collect();
     let oldest = views.iter().map(|seen| seen.from).min().unwrap_or(0);
-    compare(&views, |key| timeline.final_from(key).is_some_and(|from| from <= oldest)).1.into_iter().collect()
+    compare(&views, |key| timeline.final_from(key).is_some_and(|from| from <= oldest))
+        .1
+        .into_iter()
+        .collect()
 }
 
 impl Convergence {

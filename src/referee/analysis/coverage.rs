@@ -14,7 +14,10 @@ use crate::run::workload::clients::READ_TRIES;
 pub fn doubts(timeline: &Timeline) -> Vec<String> {
     let mut doubts = Vec::new();
     if timeline.run.events.last().is_none_or(|last| last.operation != Operation::End) {
-        doubts.push(format!("the history stops at {}, before the end of the run", seconds(timeline.run_end())));
+        doubts.push(format!(
+            "the history stops at {}, before the end of the run",
+            seconds(timeline.run_end())
+        ));
     }
     doubts.extend(timeline.run.required.iter().filter_map(|kind| never_in_force(timeline, kind)));
     let doubtful = timeline.faults.all.iter().filter(|fault| fault.is_doubtful()).count();
@@ -28,9 +31,13 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
         }
     }
     if let Some(at) = failed_probe(timeline) {
-        doubts.push(format!("the probe at {} found links that were not as the schedule wants them", seconds(at)));
+        doubts.push(format!(
+            "the probe at {} found links that were not as the schedule wants them",
+            seconds(at)
+        ));
     }
-    let stalled = timeline.stalls.all().iter().fold(0, |sum, stall| stall.len().saturating_add(sum));
+    let stalled =
+        timeline.stalls.all().iter().fold(0, |sum, stall| stall.len().saturating_add(sum));
     if stalled > timeline.run_end() / 2 {
         doubts.push("the machine stalled for more than half of the run".to_owned());
     }
@@ -39,13 +46,21 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     }
     let unanswered = never_answered_in_faults(timeline);
     if !unanswered.is_empty() {
-        doubts.push(format!("no call of the kind {} was answered during a fault", unanswered.join(" or ")));
+        doubts.push(format!(
+            "no call of the kind {} was answered during a fault",
+            unanswered.join(" or ")
+        ));
     }
     let unread = unread_at_end(timeline);
     if let Some(key) = unread.first() {
-        doubts.push(format!("{} could not be read at the end, such as {key}", plural(unread.len(), "key")));
+        doubts.push(format!(
+            "{} could not be read at the end, such as {key}",
+            plural(unread.len(), "key")
+        ));
     }
-    doubts.extend(timeline.run.facts.iter().filter(|fact| fact.what == DOUBT).map(|fact| fact.value.clone()));
+    doubts.extend(
+        timeline.run.facts.iter().filter(|fact| fact.what == DOUBT).map(|fact| fact.value.clone()),
+    );
     doubts
 }
 
@@ -56,7 +71,11 @@ fn unread_at_end<'a>(timeline: &Timeline<'a>) -> Vec<&'a str> {
         let in_a_row = failures.entry(op.key().as_str()).or_default();
         *in_a_row = if op.outcome == OpOutcome::Ok { 0 } else { *in_a_row + 1 };
     }
-    failures.into_iter().filter(|(_, in_a_row)| *in_a_row >= READ_TRIES).map(|(key, _)| key).collect()
+    failures
+        .into_iter()
+        .filter(|(_, in_a_row)| *in_a_row >= READ_TRIES)
+        .map(|(key, _)| key)
+        .collect()
 }
 
 fn never_in_force(timeline: &Timeline, kind: &str) -> Option<String> {
@@ -64,13 +83,18 @@ fn never_in_force(timeline: &Timeline, kind: &str) -> Option<String> {
     if of_kind().any(|fault| fault.state == FaultState::Installed) {
         return None;
     }
-    let why = of_kind().find(|fault| !fault.detail.is_empty()).map(|fault| format!(": {}", fault.detail));
+    let why =
+        of_kind().find(|fault| !fault.detail.is_empty()).map(|fault| format!(": {}", fault.detail));
     Some(format!("the fault {kind} was never installed{}", why.unwrap_or_default()))
 }
 
 /// Returns the time of a failed probe, if no later probe succeeded.
 fn failed_probe(timeline: &Timeline) -> Option<u64> {
-    let last = timeline.run.events.iter().rfind(|event| matches!(event.operation, Operation::Probe { .. }))?;
+    let last = timeline
+        .run
+        .events
+        .iter()
+        .rfind(|event| matches!(event.operation, Operation::Probe { .. }))?;
     matches!(last.operation, Operation::Probe { as_intended: false, .. }).then_some(last.time)
 }
 
@@ -82,11 +106,14 @@ fn never_answered_in_faults(timeline: &Timeline) -> Vec<&'static str> {
     let Promises { majority, available, quorum_writes, .. } = timeline.run.promises;
     let in_fault = |op: &&ClientOp| op.side.is_some_and(|side| side != Side::Whole);
     // A single server owes no answer while it is down. What it answers afterwards tests it.
-    let counts =
-        |op: &&ClientOp| op.outcome == OpOutcome::Ok && (in_fault(op) || !(majority || available || quorum_writes));
+    let counts = |op: &&ClientOp| {
+        op.outcome == OpOutcome::Ok && (in_fault(op) || !(majority || available || quorum_writes))
+    };
     let since_first_fault = timeline.ops.iter().skip_while(|op| !in_fault(op));
     let answered: BTreeSet<&str> = since_first_fault.filter(counts).map(ClientOp::f).collect();
     let made: BTreeSet<&str> = timeline.ops.iter().map(ClientOp::f).collect();
     // Clients revoke and renew only every few seconds, so not during every fault.
-    made.into_iter().filter(|f| !answered.contains(f) && !matches!(*f, "revoke" | "renew")).collect()
+    made.into_iter()
+        .filter(|f| !answered.contains(f) && !matches!(*f, "revoke" | "renew"))
+        .collect()
 }

@@ -19,7 +19,8 @@ pub struct WatchDelays {
 
 pub fn find(timeline: &Timeline) -> WatchDelays {
     let grants = timeline.names.all().filter(|grant| grant.fresh);
-    let acked: HashMap<_, _> = grants.map(|grant| ((grant.key, grant.token), grant.acked)).collect();
+    let acked: HashMap<_, _> =
+        grants.map(|grant| ((grant.key, grant.token), grant.acked)).collect();
     let mut registrations = Vec::new();
     let mut expiries = Vec::new();
     let mut reported = HashSet::new();
@@ -29,21 +30,31 @@ pub fn find(timeline: &Timeline) -> WatchDelays {
         if let Operation::Watched(WatcherEvent::State { entries, .. }) = &event.operation {
             had.extend(entries.iter().map(|entry| (event.process, &entry.key, &entry.token)));
         }
-        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
+            continue;
+        };
         for change in changes {
             match change.kind {
-                ChangeKind::Granted if !change.of_group && had.insert((event.process, &change.key, &change.token)) => {
+                ChangeKind::Granted
+                    if !change.of_group
+                        && had.insert((event.process, &change.key, &change.token)) =>
+                {
                     let since = acked.get(&(change.key.as_str(), change.token.as_str()));
                     registrations.extend(since.map(|acked| event.time.saturating_sub(*acked)));
                 }
                 ChangeKind::Expired | ChangeKind::LeaseExpired => {
-                    let Some((id, lease)) = change.lease.as_deref().and_then(|id| timeline.leases.get_key_value(id))
+                    let Some((id, lease)) =
+                        change.lease.as_deref().and_then(|id| timeline.leases.get_key_value(id))
                     else {
                         continue;
                     };
                     // An earlier event is of a node that a cut has kept from the keep-alives.
-                    let ran_out = !lease.proofs.is_empty() && lease.revoked.is_none() && event.time >= lease.due();
-                    expiries.extend((ran_out && reported.insert(*id)).then(|| event.time - lease.due()));
+                    let ran_out = !lease.proofs.is_empty()
+                        && lease.revoked.is_none()
+                        && event.time >= lease.due();
+                    expiries.extend(
+                        (ran_out && reported.insert(*id)).then(|| event.time - lease.due()),
+                    );
                 }
                 _ => {}
             }

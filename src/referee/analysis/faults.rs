@@ -166,7 +166,9 @@ impl RecordedFaults {
     /// ended, or may have been.
     pub fn is_steady_for(&self, fault: &RecordedFault, ns: u64) -> bool {
         match fault.state {
-            FaultState::Installed => fault.in_force(self.run_end).is_some_and(|span| self.longest_steady(span) > ns),
+            FaultState::Installed => {
+                fault.in_force(self.run_end).is_some_and(|span| self.longest_steady(span) > ns)
+            }
             FaultState::Indeterminate => true,
             FaultState::Skipped => false,
         }
@@ -179,7 +181,9 @@ impl RecordedFaults {
 
     /// Returns whether no fault began or ended within the span.
     pub fn steady(&self, span: Span) -> bool {
-        self.felt().all(|fault| !fault.begin.touches(span) && fault.end.is_none_or(|end| !end.touches(span)))
+        self.felt().all(|fault| {
+            !fault.begin.touches(span) && fault.end.is_none_or(|end| !end.touches(span))
+        })
     }
 
     /// Returns the longest time within the span in which no fault began or ended.
@@ -204,9 +208,9 @@ impl RecordedFaults {
     /// Returns whether messages surely passed from one node to the other at that time.
     pub fn passes(&self, from: NodeId, to: NodeId, at: u64) -> bool {
         let now = Span { from: at, to: at };
-        self.felt()
-            .filter(|fault| fault.felt(self.run_end).touches(now))
-            .all(|fault| !fault.cut.contains(&(from, to)) && !fault.stops_node(from) && !fault.stops_node(to))
+        self.felt().filter(|fault| fault.felt(self.run_end).touches(now)).all(|fault| {
+            !fault.cut.contains(&(from, to)) && !fault.stops_node(from) && !fault.stops_node(to)
+        })
     }
 
     /// Returns the time of the last change: the end of a fault, or the beginning of a lasting one.
@@ -223,16 +227,26 @@ impl RecordedFaults {
         let lasting = self.felt().filter(|fault| fault.lasts).collect::<Vec<_>>();
         let is_stopped = |node: NodeId| lasting.iter().any(|fault| fault.stops_node(node));
         let reaches = |from: NodeId, to: NodeId| {
-            let is_cut = |fault: &&RecordedFault| fault.cut.contains(&(from, to)) || fault.cut.contains(&(to, from));
+            let is_cut = |fault: &&RecordedFault| {
+                fault.cut.contains(&(from, to)) || fault.cut.contains(&(to, from))
+            };
             from == to || (!is_stopped(to) && !lasting.iter().any(is_cut))
         };
         let reached = |node: NodeId| nodes.iter().filter(|peer| reaches(node, **peer)).count();
-        nodes.iter().copied().filter(|node| !is_stopped(*node) && reached(*node) * 2 > nodes.len()).collect()
+        nodes
+            .iter()
+            .copied()
+            .filter(|node| !is_stopped(*node) && reached(*node) * 2 > nodes.len())
+            .collect()
     }
 
     /// Returns when the next fault began after that time, or the end of the run.
     pub fn next_begin(&self, after: u64) -> u64 {
-        self.felt().map(|fault| fault.begin.from).filter(|from| *from > after).min().unwrap_or(self.run_end)
+        self.felt()
+            .map(|fault| fault.begin.from)
+            .filter(|from| *from > after)
+            .min()
+            .unwrap_or(self.run_end)
     }
 
     pub fn before_first(&self, at: u64) -> bool {

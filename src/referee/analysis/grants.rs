@@ -79,12 +79,29 @@ pub enum EndTarget<'a> {
 }
 
 impl<'a> GrantEnd<'a> {
-    pub fn new(ops: &[ClientOp], call: usize, key: &'a str, member: Option<&'a str>, target: EndTarget<'a>) -> Self {
+    pub fn new(
+        ops: &[ClientOp],
+        call: usize,
+        key: &'a str,
+        member: Option<&'a str>,
+        target: EndTarget<'a>,
+    ) -> Self {
         let op = &ops[call];
         let node = op.node.unwrap_or_default();
         let span = effect_span(op);
         let acked = op.acked();
-        Self { key, member, target, came_late: false, node, call, span, acked, ends_siblings: false, token_owner: None }
+        Self {
+            key,
+            member,
+            target,
+            came_late: false,
+            node,
+            call,
+            span,
+            acked,
+            ends_siblings: false,
+            token_owner: None,
+        }
     }
 
     pub fn token(&self) -> Option<&'a str> {
@@ -102,8 +119,12 @@ impl<'a> GrantEnd<'a> {
         match self.target {
             _ if self.member.is_some_and(|member| member != owner) => false,
             EndTarget::Holder => may_know,
-            EndTarget::Token(named) if token.is_none_or(|token| token == named) => requested <= self.span.to,
-            EndTarget::Token(_) => self.ends_siblings && may_know && self.token_owner.is_none_or(|it| it == owner),
+            EndTarget::Token(named) if token.is_none_or(|token| token == named) => {
+                requested <= self.span.to
+            }
+            EndTarget::Token(_) => {
+                self.ends_siblings && may_know && self.token_owner.is_none_or(|it| it == owner)
+            }
             // The lease's own history has its revocations.
             EndTarget::Lease(_) => false,
         }
@@ -150,7 +171,10 @@ impl<'a> GrantIndex<'a> {
     }
 
     /// Returns the requests that may have created a grant that no client knows of.
-    pub fn unanswered<'s>(&'s self, key: &str) -> impl Iterator<Item = &'s GrantRequest<'a>> + use<'s, 'a> {
+    pub fn unanswered<'s>(
+        &'s self,
+        key: &str,
+    ) -> impl Iterator<Item = &'s GrantRequest<'a>> + use<'s, 'a> {
         self.requests.get(key).into_iter().flatten().filter(|request| !request.is_acked)
     }
 
@@ -166,14 +190,20 @@ impl<'a> GrantIndex<'a> {
     }
 
     /// Returns the calls that ended the grant, or may have.
-    pub fn endings_of<'s>(&'s self, grant: &'s AckedGrant<'a>) -> impl Iterator<Item = &'s GrantEnd<'a>> {
-        self.endings(grant.key)
-            .iter()
-            .filter(move |end| end.may_end(grant.owner, Some(grant.token), grant.invoked, grant.invoked))
+    pub fn endings_of<'s>(
+        &'s self,
+        grant: &'s AckedGrant<'a>,
+    ) -> impl Iterator<Item = &'s GrantEnd<'a>> {
+        self.endings(grant.key).iter().filter(move |end| {
+            end.may_end(grant.owner, Some(grant.token), grant.invoked, grant.invoked)
+        })
     }
 
     /// Returns the acknowledged calls that ended exactly this grant, by its token.
-    pub fn ended_by<'s>(&'s self, grant: &'s AckedGrant<'a>) -> impl Iterator<Item = &'s GrantEnd<'a>> {
+    pub fn ended_by<'s>(
+        &'s self,
+        grant: &'s AckedGrant<'a>,
+    ) -> impl Iterator<Item = &'s GrantEnd<'a>> {
         self.endings_of(grant).filter(|end| end.acked.is_some() && end.token() == Some(grant.token))
     }
 
@@ -184,7 +214,13 @@ impl<'a> GrantIndex<'a> {
     }
 
     /// Adds a request that has created a grant with this token, or that has no response.
-    fn add_request(&mut self, op: &ClientOp<'a>, call: usize, owner: &'a str, token: Option<&'a str>) {
+    fn add_request(
+        &mut self,
+        op: &ClientOp<'a>,
+        call: usize,
+        owner: &'a str,
+        token: Option<&'a str>,
+    ) {
         let key = op.key().as_str();
         self.requests.entry(key).or_default().push(GrantRequest {
             key,
@@ -199,7 +235,14 @@ impl<'a> GrantIndex<'a> {
     }
 
     /// Adds the response that the owner holds a grant, which is `fresh` if this request created it.
-    fn add_acked(&mut self, op: &ClientOp<'a>, call: usize, owner: &'a str, token: &'a str, fresh: bool) {
+    fn add_acked(
+        &mut self,
+        op: &ClientOp<'a>,
+        call: usize,
+        owner: &'a str,
+        token: &'a str,
+        fresh: bool,
+    ) {
         let Some(acked) = op.acked() else { return self.add_request(op, call, owner, None) };
         if fresh {
             self.add_request(op, call, owner, Some(token));
@@ -208,10 +251,24 @@ impl<'a> GrantIndex<'a> {
         let ClientOp { node, invoked, .. } = *op;
         let key = op.key().as_str();
         let lease = op.operation.lease();
-        let grant = AckedGrant { key, owner, token, node, op: call, invoked, acked, fresh, lease, lease_ends: None };
+        let grant = AckedGrant {
+            key,
+            owner,
+            token,
+            node,
+            op: call,
+            invoked,
+            acked,
+            fresh,
+            lease,
+            lease_ends: None,
+        };
         let of_key = self.granted.entry(key).or_default();
         // Without tokens, each answer may be about another grant.
-        match of_key.iter_mut().find(|known| !token.is_empty() && known.token == token && known.owner == owner) {
+        match of_key
+            .iter_mut()
+            .find(|known| !token.is_empty() && known.token == token && known.owner == owner)
+        {
             Some(known) if known.acked <= acked => {}
             Some(known) => *known = grant,
             None => of_key.push(grant),
@@ -224,24 +281,37 @@ impl<'a> GrantIndex<'a> {
         match result {
             // There was no grant to end.
             Some(EndResult::Absent | EndResult::Never) => {}
-            Some(EndResult::Now | EndResult::Before) | None => self.endings.entry(end.key).or_default().push(end),
+            Some(EndResult::Now | EndResult::Before) | None => {
+                self.endings.entry(end.key).or_default().push(end)
+            }
         }
     }
 
     /// Adds the ends of leases to the grants that belong to them.
-    fn end_with_leases(&mut self, ops: &[ClientOp<'a>], of_names: bool, leases: &LeaseHistories, run_end: u64) {
+    fn end_with_leases(
+        &mut self,
+        ops: &[ClientOp<'a>],
+        of_names: bool,
+        leases: &LeaseHistories,
+        run_end: u64,
+    ) {
         for grant in self.granted.values_mut().flatten() {
             let Some(lease) = grant.lease.and_then(|lease| leases.get(lease)) else { continue };
             grant.lease_ends = Some(lease.may_end()).filter(|end| *end < run_end);
 
-            let revoked = lease.revoked.and_then(|revoked| Some((revoked.at, revoked.invoked, revoked.acked?.1)));
-            let reported = lease
-                .reported_ended
-                .map(|reported| (reported.invoked_at, lease.may_end().min(reported.time), reported.time));
+            let revoked = lease
+                .revoked
+                .and_then(|revoked| Some((revoked.at, revoked.invoked, revoked.acked?.1)));
+            let reported = lease.reported_ended.map(|reported| {
+                (reported.invoked_at, lease.may_end().min(reported.time), reported.time)
+            });
             for (event, from, to) in revoked.into_iter().chain(reported) {
-                let Ok(call) = ops.binary_search_by_key(&(event as u64), |op| op.index) else { continue };
+                let Ok(call) = ops.binary_search_by_key(&(event as u64), |op| op.index) else {
+                    continue;
+                };
                 let member = (!of_names).then_some(grant.owner);
-                let end = GrantEnd::new(ops, call, grant.key, member, EndTarget::Token(grant.token));
+                let end =
+                    GrantEnd::new(ops, call, grant.key, member, EndTarget::Token(grant.token));
                 let end = GrantEnd { span: Span { from, to }, acked: Some(to), ..end };
                 self.endings.entry(grant.key).or_default().push(end);
             }
@@ -258,17 +328,26 @@ pub fn collect<'a>(
     run_end: u64,
 ) -> GrantIndex<'a> {
     let owners: HashMap<_, _> = ops.iter().filter_map(|op| shown_owner(op.operation)).collect();
-    let target = |token: &'a Option<String>| token.as_deref().map_or(EndTarget::Holder, EndTarget::Token);
+    let target =
+        |token: &'a Option<String>| token.as_deref().map_or(EndTarget::Holder, EndTarget::Token);
     let mut grants = GrantIndex::default();
     for (call, op) in ops.iter().enumerate().filter(|(_, op)| op.possible()) {
         match op.operation {
             Operation::Register { owner, result, .. } if of_names => match result {
                 None => grants.add_request(op, call, owner, None),
-                Some(RegisterResult::Granted { token }) => grants.add_acked(op, call, owner, token, true),
-                Some(RegisterResult::Held { token }) => grants.add_acked(op, call, owner, token, false),
-                Some(RegisterResult::Taken { .. } | RegisterResult::Stale | RegisterResult::NoLease) => {}
+                Some(RegisterResult::Granted { token }) => {
+                    grants.add_acked(op, call, owner, token, true)
+                }
+                Some(RegisterResult::Held { token }) => {
+                    grants.add_acked(op, call, owner, token, false)
+                }
+                Some(
+                    RegisterResult::Taken { .. } | RegisterResult::Stale | RegisterResult::NoLease,
+                ) => {}
             },
-            Operation::Renew { owner, result: Some(RegisterResult::Granted { token }), .. } if of_names => {
+            Operation::Renew { owner, result: Some(RegisterResult::Granted { token }), .. }
+                if of_names =>
+            {
                 grants.add_request(op, call, owner, Some(token));
             }
             Operation::Join { member, result, .. } if !of_names => match result {
@@ -278,7 +357,8 @@ pub fn collect<'a>(
             },
             Operation::Unregister { name, token, result } if of_names => {
                 let mut end = GrantEnd::new(ops, call, name, None, target(token));
-                end.token_owner = end.token().and_then(|token| owners.get(&(name.as_str(), token)).copied());
+                end.token_owner =
+                    end.token().and_then(|token| owners.get(&(name.as_str(), token)).copied());
                 grants.add_end(end, result.as_ref(), one_order);
             }
             Operation::Leave { group, member, token, result } if !of_names => {
@@ -296,13 +376,14 @@ pub fn collect<'a>(
 /// Returns the name and the fencing token that a response shows, and their owner.
 fn shown_owner(operation: &Operation) -> Option<((&str, &str), &str)> {
     match operation {
-        Operation::Register { name, owner, result, .. } | Operation::Renew { name, owner, result, .. } => {
-            match result.as_ref()? {
-                RegisterResult::Granted { token } | RegisterResult::Held { token } => Some(((name, token), owner)),
-                RegisterResult::Taken { owner, token } => Some(((name, token), owner)),
-                RegisterResult::Stale | RegisterResult::NoLease => None,
+        Operation::Register { name, owner, result, .. }
+        | Operation::Renew { name, owner, result, .. } => match result.as_ref()? {
+            RegisterResult::Granted { token } | RegisterResult::Held { token } => {
+                Some(((name, token), owner))
             }
-        }
+            RegisterResult::Taken { owner, token } => Some(((name, token), owner)),
+            RegisterResult::Stale | RegisterResult::NoLease => None,
+        },
         Operation::Whereis { name, result: Some(found) } => {
             Some(((name, found.token.as_deref()?), found.owner.as_deref()?))
         }

@@ -26,10 +26,14 @@ impl<'t> Horizons<'t> {
         let mut by_node: BTreeMap<NodeId, Vec<DatedView>> = BTreeMap::new();
         for seen in &timeline.views {
             let views = by_node.entry(seen.node).or_default();
-            let is_same_process =
-                |last: &&DatedView| !was_killed(timeline, seen.node, Span { from: last.seen.from, to: seen.at });
-            let mut includes =
-                views.last().filter(is_same_process).map(|last| last.includes.clone()).unwrap_or_default();
+            let is_same_process = |last: &&DatedView| {
+                !was_killed(timeline, seen.node, Span { from: last.seen.from, to: seen.at })
+            };
+            let mut includes = views
+                .last()
+                .filter(is_same_process)
+                .map(|last| last.includes.clone())
+                .unwrap_or_default();
             for (name, (_, token)) in &seen.view.names {
                 let Some(grant) = grants.get(&(name.as_str(), token.as_str())) else { continue };
                 let time = includes.entry(grant.node.unwrap_or_default()).or_default();
@@ -42,7 +46,9 @@ impl<'t> Horizons<'t> {
 
     /// Returns the views of each node that ended after that time.
     pub fn after(&self, time: u64) -> impl Iterator<Item = &[DatedView<'t>]> {
-        self.0.values().map(move |views| &views[views.partition_point(|view| view.seen.at <= time)..])
+        self.0
+            .values()
+            .map(move |views| &views[views.partition_point(|view| view.seen.at <= time)..])
     }
 
     /// Returns the node's views that lie within the span.
@@ -53,7 +59,11 @@ impl<'t> Horizons<'t> {
     }
 
     /// Returns the node's last view that ended before the span, and its first that began after it.
-    pub fn around(&self, node: NodeId, span: Span) -> (Option<&DatedView<'t>>, Option<&DatedView<'t>>) {
+    pub fn around(
+        &self,
+        node: NodeId,
+        span: Span,
+    ) -> (Option<&DatedView<'t>>, Option<&DatedView<'t>>) {
         let views = self.0.get(&node).map_or(&[][..], Vec::as_slice);
         let before = &views[..views.partition_point(|view| view.seen.at < span.from)];
         (before.last(), views[before.len()..].iter().find(|view| view.seen.from > span.to))
@@ -75,13 +85,16 @@ pub fn fresh_grants<'t>(timeline: &'t Timeline) -> HashMap<(&'t str, &'t str), &
 
 /// Returns whether the node's process may have ended within the span.
 pub fn was_killed(timeline: &Timeline, node: NodeId, span: Span) -> bool {
-    let mut kills = timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(&node));
+    let mut kills =
+        timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(&node));
     kills.any(|fault| fault.felt(u64::MAX).touches(span))
 }
 
 /// Returns whether all nodes were in contact during the span: the machine did not stall, and they
 /// had had their time to recover from the last fault.
 pub fn is_calm(timeline: &Timeline, span: Span) -> bool {
-    let since = Span { from: span.from.saturating_sub(ns(timeline.run.bounds.convergence)), to: span.to };
-    !timeline.stalls.touch(span) && timeline.faults.felt().all(|fault| !fault.felt(u64::MAX).touches(since))
+    let since =
+        Span { from: span.from.saturating_sub(ns(timeline.run.bounds.convergence)), to: span.to };
+    !timeline.stalls.touch(span)
+        && timeline.faults.felt().all(|fault| !fault.felt(u64::MAX).touches(since))
 }

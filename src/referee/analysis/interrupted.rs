@@ -33,11 +33,14 @@ pub enum InterruptionOutcome {
 }
 
 pub fn find(timeline: &Timeline) -> Vec<InterruptedRegistration> {
-    let partitions = timeline.faults.felt().filter(|fault| fault.separates(&timeline.run.header.nodes));
+    let partitions =
+        timeline.faults.felt().filter(|fault| fault.separates(&timeline.run.header.nodes));
     let mut found = Vec::new();
     for fault in partitions {
         let begun = timeline.ops.partition_point(|op| op.invoked <= fault.begin.to);
-        let under_way = timeline.ops[..begun].iter().filter(|op| op.ended.is_none_or(|at| at >= fault.begin.from));
+        let under_way = timeline.ops[..begun]
+            .iter()
+            .filter(|op| op.ended.is_none_or(|at| at >= fault.begin.from));
         found.extend(under_way.filter_map(|op| {
             let Operation::Register { name, owner, .. } = op.operation else { return None };
             let outcome = outcome_of(timeline, fault, op, name, owner)?;
@@ -88,10 +91,12 @@ fn locked_at(timeline: &Timeline, fault: &RecordedFault, name: &str) -> Option<N
     let span = fault.in_force(timeline.run_end())?;
     let begin = timeline.ops.partition_point(|op| op.invoked < span.from);
     let during = timeline.ops[begin..].iter().take_while(|op| op.invoked < span.to);
-    let reads = during
-        .filter(|op| matches!(op.operation, Operation::Whereis { .. }) && op.ended.is_some_and(|at| at < span.to));
+    let reads = during.filter(|op| {
+        matches!(op.operation, Operation::Whereis { .. }) && op.ended.is_some_and(|at| at < span.to)
+    });
     let of_name = reads.filter(|op| op.key() == ObjectKey::Name(name));
-    let (answered, refused): (Vec<&ClientOp>, Vec<&ClientOp>) = of_name.partition(|op| op.outcome == OpOutcome::Ok);
+    let (answered, refused): (Vec<&ClientOp>, Vec<&ClientOp>) =
+        of_name.partition(|op| op.outcome == OpOutcome::Ok);
     let locked = refused.iter().filter(|op| op.error.is_some_and(|error| error.ends_with(LOCKED)));
     locked.filter_map(|op| op.node).find(|node| answered.iter().all(|op| op.node != Some(*node)))
 }

@@ -78,8 +78,8 @@ impl<'t> Knowledge<'t> {
                 .map(|node| (*node, hidden_from(timeline, propagation, grant, *node)))
                 .collect()
         });
-        let last =
-            last_views(timeline, sightings, entry).filter(|last| last.iter().all(|seen| seen.shown == last[0].shown));
+        let last = last_views(timeline, sightings, entry)
+            .filter(|last| last.iter().all(|seen| seen.shown == last[0].shown));
         let mut knowledge = Self {
             entry,
             timeline,
@@ -98,7 +98,10 @@ impl<'t> Knowledge<'t> {
             }
         }
         // That one grant is gone can tell which other one a list shows, or a call has ended.
-        while knowledge.learn_from_holders() | knowledge.learn_from_absences() | knowledge.learn_from_ends() {}
+        while knowledge.learn_from_holders()
+            | knowledge.learn_from_absences()
+            | knowledge.learn_from_ends()
+        {}
         knowledge
     }
 
@@ -120,7 +123,9 @@ impl<'t> Knowledge<'t> {
     pub fn is_gone_everywhere(&self, grant: usize, before: u64) -> bool {
         let viewpoint = |node: &NodeId| self.sightings.viewpoint(*node, Span::at(before));
         let mut nodes = self.timeline.run.header.nodes.iter();
-        nodes.all(|node| viewpoint(node).is_some_and(|viewpoint| self.is_gone(grant, viewpoint, before)))
+        nodes.all(|node| {
+            viewpoint(node).is_some_and(|viewpoint| self.is_gone(grant, viewpoint, before))
+        })
     }
 
     pub fn candidates(&self, sighting: usize) -> &[usize] {
@@ -152,10 +157,12 @@ impl<'t> Knowledge<'t> {
     pub fn may_be_behind(&self, grant: usize, sighting: usize, look: Span) -> bool {
         let seen = &self.entry.sightings[sighting];
         match seen.shown {
-            Shown::Holder(..) => self.candidates[sighting].iter().any(|rival| self.may_outrank(*rival, grant)),
-            Shown::Not(_) => self
-                .rivals(grant, seen.node, look.to)
-                .any(|rival| seen.viewpoint.is_none_or(|viewpoint| !self.is_gone(rival, viewpoint, look.from))),
+            Shown::Holder(..) => {
+                self.candidates[sighting].iter().any(|rival| self.may_outrank(*rival, grant))
+            }
+            Shown::Not(_) => self.rivals(grant, seen.node, look.to).any(|rival| {
+                seen.viewpoint.is_none_or(|viewpoint| !self.is_gone(rival, viewpoint, look.from))
+            }),
             Shown::Nobody | Shown::Somebody | Shown::Ended(_) => false,
         }
     }
@@ -164,7 +171,8 @@ impl<'t> Knowledge<'t> {
     pub fn rivals(&self, grant: usize, node: NodeId, by: u64) -> impl Iterator<Item = usize> {
         (0..self.entry.grants.len()).filter(move |at| {
             let rival = &self.entry.grants[*at];
-            self.may_outrank(*at, grant) && self.propagation.earliest(rival.home, node, rival.span.from) <= by
+            self.may_outrank(*at, grant)
+                && self.propagation.earliest(rival.home, node, rival.span.from) <= by
         })
     }
 
@@ -175,7 +183,8 @@ impl<'t> Knowledge<'t> {
         let grant = &self.entry.grants[grant];
         let is_skewed = || {
             let mut faults = self.timeline.faults.felt();
-            faults.any(|fault| fault.action == ActionName::Skew && fault.begin.from <= rival.span.to)
+            faults
+                .any(|fault| fault.action == ActionName::Skew && fault.begin.from <= rival.span.to)
         };
         let may_be_older = rival.span.from <= grant.span.to.saturating_add(CLOCKS_NS);
         !self.timeline.one_order()
@@ -189,7 +198,8 @@ impl<'t> Knowledge<'t> {
         let made = &self.entry.grants[grant];
         let ends = self.entry.ends.iter().filter(|end| {
             let known = self.propagation.earliest(made.home, end.node, made.span.from);
-            Some(end.call) != answering && end.may_end(made.owner, made.token, made.span.from, known)
+            Some(end.call) != answering
+                && end.may_end(made.owner, made.token, made.span.from, known)
         });
         let arrivals = ends.map(|end| self.propagation.earliest(end.node, node, end.span.from));
         arrivals.fold(self.hidden_from(grant, node), u64::min)
@@ -211,11 +221,17 @@ impl<'t> Knowledge<'t> {
         // If all nodes show the same at the end, each shows what any of them knows.
         let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
         let at_end = at_end.filter(|_| kept_until == u64::MAX).map(|from| from - 1);
-        let running = self.sightings.viewpoints.iter().enumerate().filter(|(_, viewpoint)| viewpoint.span.to > at);
+        let running = self
+            .sightings
+            .viewpoints
+            .iter()
+            .enumerate()
+            .filter(|(_, viewpoint)| viewpoint.span.to > at);
         let due = running.filter_map(|(place, viewpoint)| {
             let to = viewpoint.node?;
             let caught_up = propagation.caught_up(node, at, to, viewpoint.span);
-            let at_end = at_end.filter(|_| viewpoint.span.to == u64::MAX && self.timeline.in_core(to));
+            let at_end =
+                at_end.filter(|_| viewpoint.span.to == u64::MAX && self.timeline.in_core(to));
             let at = propagation
                 .due(at, kept_until, to, viewpoint.span.from)
                 .into_iter()
@@ -231,8 +247,12 @@ impl<'t> Knowledge<'t> {
     /// only eventually consistent, the node gets as much time as its peers.
     fn binding_from(&self, responded: u64, basis: Basis) -> KnownSince {
         // An ephemeral entry lives at its own node, as in Erlang, so nothing has to travel there.
-        let is_delayed = self.timeline.run.promises.is_only_eventual() && !self.propagation.drops_with_contact();
-        KnownSince { at: if is_delayed { self.propagation.settled(responded) } else { responded }, basis }
+        let is_delayed =
+            self.timeline.run.promises.is_only_eventual() && !self.propagation.drops_with_contact();
+        KnownSince {
+            at: if is_delayed { self.propagation.settled(responded) } else { responded },
+            basis,
+        }
     }
 
     /// Notes the grants that a viewpoint has shown. Returns whether that was news.
@@ -240,13 +260,17 @@ impl<'t> Knowledge<'t> {
         let entry = self.entry;
         let mut is_news = false;
         for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
-            let (Some(viewpoint), Shown::Holder(..), look) = (seen.viewpoint, seen.shown, seen.first()) else {
+            let (Some(viewpoint), Shown::Holder(..), look) =
+                (seen.viewpoint, seen.shown, seen.first())
+            else {
                 continue;
             };
             let may_stand = |grant: &usize| {
-                entry.grants[*grant].span.from <= look.to && !self.is_gone(*grant, viewpoint, look.from)
+                entry.grants[*grant].span.from <= look.to
+                    && !self.is_gone(*grant, viewpoint, look.from)
             };
-            let standing: Vec<usize> = self.candidates[at].iter().copied().filter(may_stand).collect();
+            let standing: Vec<usize> =
+                self.candidates[at].iter().copied().filter(may_stand).collect();
             if let [grant] = standing[..] {
                 let since = self.binding_from(look.to, Basis::Sighting(at, look));
                 is_news |= note(&mut self.known[grant], viewpoint, since);
@@ -261,13 +285,17 @@ impl<'t> Knowledge<'t> {
         let mut is_news = false;
         for grant in 0..entry.grants.len() {
             for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
-                let Some(viewpoint) = seen.viewpoint.filter(|_| self.lacks(grant, seen)) else { continue };
+                let Some(viewpoint) = seen.viewpoint.filter(|_| self.lacks(grant, seen)) else {
+                    continue;
+                };
                 if self.is_gone(grant, viewpoint, seen.first().to) {
                     continue;
                 }
                 let look = match seen.shown {
                     Shown::Ended(_) => Some(seen.first()),
-                    _ => self.known[grant].get(&viewpoint).and_then(|known| self.proof_of_end(grant, at, known.at)),
+                    _ => self.known[grant]
+                        .get(&viewpoint)
+                        .and_then(|known| self.proof_of_end(grant, at, known.at)),
                 };
                 if let Some(look) = look {
                     let since = self.binding_from(look.to, Basis::Sighting(at, look));
@@ -288,7 +316,9 @@ impl<'t> Knowledge<'t> {
             let lease = self.timeline.leases.get(made.lease?)?;
             let touched = lease.last_touched();
             let look = seen.after(known.max(self.propagation.settled(touched)))?;
-            self.propagation.is_calm(Span { from: touched, to: look.to }, &[made.home, seen.node]).then_some(look)
+            self.propagation
+                .is_calm(Span { from: touched, to: look.to }, &[made.home, seen.node])
+                .then_some(look)
         };
         plain.or_else(expired).filter(|look| !self.may_be_behind(grant, sighting, *look))
     }
@@ -304,12 +334,16 @@ impl<'t> Knowledge<'t> {
         for end in entry.ends.iter().filter(|end| end.acked.is_some()) {
             let Some(viewpoint) = self.viewpoint_of(end) else { continue };
             for grant in 0..entry.grants.len() {
-                if self.is_gone(grant, viewpoint, end.span.to) || !self.certainly_ends(end, viewpoint, grant) {
+                if self.is_gone(grant, viewpoint, end.span.to)
+                    || !self.certainly_ends(end, viewpoint, grant)
+                {
                     continue;
                 }
                 let answer = self.binding_from(end.span.to, Basis::Answer(end.call));
-                for (viewpoint, since) in
-                    self.spread(end.node, end.span.to, end.call).into_iter().chain([(viewpoint, answer)])
+                for (viewpoint, since) in self
+                    .spread(end.node, end.span.to, end.call)
+                    .into_iter()
+                    .chain([(viewpoint, answer)])
                 {
                     is_news |= note(&mut self.gone[grant], viewpoint, since);
                 }
@@ -322,13 +356,18 @@ impl<'t> Knowledge<'t> {
     fn certainly_ends(&self, end: &GrantEnd, viewpoint: usize, grant: usize) -> bool {
         let grants = &self.entry.grants;
         let made = &self.entry.grants[grant];
-        let knows = |grant: usize| self.known[grant].get(&viewpoint).is_some_and(|known| known.at < end.span.from);
+        let knows = |grant: usize| {
+            self.known[grant].get(&viewpoint).is_some_and(|known| known.at < end.span.from)
+        };
         match end.target {
             EndTarget::Token(token) if made.token == Some(token) => made.span.from <= end.span.to,
             EndTarget::Token(token) => {
-                let is_sibling =
-                    |at: usize| grants[at].token == Some(token) && grants[at].owner == made.owner && knows(at);
-                self.timeline.run.abilities.tokens && knows(grant) && (0..grants.len()).any(is_sibling)
+                let is_sibling = |at: usize| {
+                    grants[at].token == Some(token) && grants[at].owner == made.owner && knows(at)
+                };
+                self.timeline.run.abilities.tokens
+                    && knows(grant)
+                    && (0..grants.len()).any(is_sibling)
             }
             EndTarget::Lease(lease) => made.lease == Some(lease) && knows(grant),
             // The call ends the owner that its node shows. That may be a rival who still stands.
@@ -353,13 +392,20 @@ impl<'t> Knowledge<'t> {
     /// Returns a clause that says why the viewpoint knows something, and when the reason began.
     pub fn reason(&self, viewpoint: usize, since: KnownSince) -> (String, u64) {
         match since.basis {
-            Basis::Sighting(at, look) => (self.entry.report(self.timeline, &self.entry.sightings[at], look), look.from),
+            Basis::Sighting(at, look) => {
+                (self.entry.report(self.timeline, &self.entry.sightings[at], look), look.from)
+            }
             Basis::Answer(call) | Basis::Due(call) => {
                 let op = &self.timeline.ops[call];
                 let at = seconds(op.span().to);
                 let mut text = format!("{} answered “{}” at {at}", op.server(), op.describe());
-                if let (Basis::Due(_), Some(node)) = (since.basis, self.sightings.viewpoints[viewpoint].node) {
-                    text += &format!(", and {} had had the time to learn that", self.timeline.run.server_name(node));
+                if let (Basis::Due(_), Some(node)) =
+                    (since.basis, self.sightings.viewpoints[viewpoint].node)
+                {
+                    text += &format!(
+                        ", and {} had had the time to learn that",
+                        self.timeline.run.server_name(node)
+                    );
                 }
                 (text, op.invoked)
             }
@@ -375,10 +421,15 @@ pub fn last_views<'t>(
     entry: &'t EntryHistory<'t>,
 ) -> Option<Vec<&'t Sighting<'t>>> {
     let healed = timeline.faults.last_heal()?;
-    let is_last_process =
-        |viewpoint: usize| viewpoint != CLUSTER && sightings.viewpoints[viewpoint].span.to == u64::MAX;
-    let last = entry.sightings.iter().filter(|seen| seen.is_last_view() && seen.viewpoint.is_some_and(is_last_process));
-    let last: Vec<_> = last.filter(|seen| timeline.in_core(seen.node) && seen.last().from >= healed).collect();
+    let is_last_process = |viewpoint: usize| {
+        viewpoint != CLUSTER && sightings.viewpoints[viewpoint].span.to == u64::MAX
+    };
+    let last = entry
+        .sightings
+        .iter()
+        .filter(|seen| seen.is_last_view() && seen.viewpoint.is_some_and(is_last_process));
+    let last: Vec<_> =
+        last.filter(|seen| timeline.in_core(seen.node) && seen.last().from >= healed).collect();
     (!last.is_empty() && last.len() == timeline.core().len()).then_some(last)
 }
 
@@ -393,11 +444,20 @@ fn note(times: &mut BTreeMap<usize, KnownSince>, viewpoint: usize, since: KnownS
 
 /// Returns the time from which the grant's lease, or in Erlang the absence of its home, may keep
 /// the node from showing it.
-fn hidden_from(timeline: &Timeline, propagation: &Propagation, grant: &GrantRequest, node: NodeId) -> u64 {
-    let Some(id) = grant.lease else { return propagation.dropped_from(grant.home, grant.span.from, node) };
+fn hidden_from(
+    timeline: &Timeline,
+    propagation: &Propagation,
+    grant: &GrantRequest,
+    node: NodeId,
+) -> u64 {
+    let Some(id) = grant.lease else {
+        return propagation.dropped_from(grant.home, grant.span.from, node);
+    };
     match timeline.leases.get(id) {
         Some(lease) if timeline.one_order() => lease.may_end(),
-        Some(lease) => lease.may_end().min(known_alive_until(timeline, propagation, lease, grant.home, node)),
+        Some(lease) => {
+            lease.may_end().min(known_alive_until(timeline, propagation, lease, grant.home, node))
+        }
         None => 0,
     }
 }
@@ -419,8 +479,13 @@ fn known_alive_until(
         let lasts = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
         let on_its_way = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
         let counts = match proof.node {
-            Some(at) if at == node && (at == home || until.is_some()) => !was_killed(timeline, node, lasts),
-            Some(at) => propagation.is_calm(on_its_way, &[at, home, node]) && !timeline.stalls.touch(on_its_way),
+            Some(at) if at == node && (at == home || until.is_some()) => {
+                !was_killed(timeline, node, lasts)
+            }
+            Some(at) => {
+                propagation.is_calm(on_its_way, &[at, home, node])
+                    && !timeline.stalls.touch(on_its_way)
+            }
             None => false,
         };
         if counts {

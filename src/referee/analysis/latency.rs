@@ -53,7 +53,10 @@ pub fn find(timeline: &Timeline) -> Latency {
     }
     Latency {
         no_fault: Quantiles::of(by_call.values().flatten().copied().collect()),
-        no_fault_by_call: by_call.into_iter().filter_map(|(f, times)| Some((f, Quantiles::of(times)?))).collect(),
+        no_fault_by_call: by_call
+            .into_iter()
+            .filter_map(|(f, times)| Some((f, Quantiles::of(times)?)))
+            .collect(),
         in_faults: Quantiles::of(in_faults),
         seconds: seconds.into_iter().map(Quantiles::of).collect(),
     }
@@ -63,6 +66,8 @@ pub fn find(timeline: &Timeline) -> Latency {
 /// milliseconds. All are zero if there are no times.
 pub fn percentiles_ms(mut times: Vec<u64>) -> (f64, f64, f64) {
     times.sort_unstable();
-    let at = |q: f64| times.get(((times.len() as f64 * q).ceil() as usize).max(1) - 1).copied().map_or(0.0, ms);
+    let at = |q: f64| {
+        times.get(((times.len() as f64 * q).ceil() as usize).max(1) - 1).copied().map_or(0.0, ms)
+    };
     (at(0.5), at(0.99), at(1.0))
 }

@@ -10,7 +10,8 @@ use super::horizons::{Horizons, is_calm, was_killed};
 use super::ops::ClientOp;
 use super::timeline::{Observation, Timeline};
 use crate::run::history::{
-    CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation, RegisterResult, View,
+    CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
+    RegisterResult, View,
 };
 use crate::run::leases::{LeaseHistory, ROUNDING_NS};
 use crate::run::watched::{WatchedChange, WatcherEvent};
@@ -53,8 +54,16 @@ pub struct Restart {
 /// Returns the leases whose creation is in the history.
 pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
     let created = timeline.leases.iter().filter(|(_, history)| history.ttl_ns > 0);
-    let new = |id, history| UsedLease { timeline, id, history, calls: vec![], grants: vec![], expiries: vec![] };
-    let mut leases: BTreeMap<_, _> = created.map(|(id, history)| (*id, new(*id, history))).collect();
+    let new = |id, history| UsedLease {
+        timeline,
+        id,
+        history,
+        calls: vec![],
+        grants: vec![],
+        expiries: vec![],
+    };
+    let mut leases: BTreeMap<_, _> =
+        created.map(|(id, history)| (*id, new(*id, history))).collect();
     for (call, op) in timeline.ops.iter().enumerate() {
         if let Some(lease) = op.operation.lease().and_then(|id| leases.get_mut(id)) {
             lease.calls.push((call, op));
@@ -63,14 +72,19 @@ pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
     for (index, of_group) in [(&timeline.names, false), (&timeline.groups, true)] {
         for grant in index.all() {
             let Some(lease) = grant.lease.and_then(|id| leases.get_mut(id)) else { continue };
-            let ends = index.endings_of(grant).filter(|end| timeline.ops[end.call].operation.lease().is_none());
+            let ends = index
+                .endings_of(grant)
+                .filter(|end| timeline.ops[end.call].operation.lease().is_none());
             let given_up = ends.map(|end| end.span.from).min().unwrap_or(u64::MAX);
-            let is_distinct = !of_group || index.of(grant.key).iter().filter(|g| g.owner == grant.owner).count() == 1;
+            let is_distinct = !of_group
+                || index.of(grant.key).iter().filter(|g| g.owner == grant.owner).count() == 1;
             lease.grants.push(LeasedGrant { grant, of_group, given_up, is_distinct });
         }
     }
     for event in &timeline.run.events {
-        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
+            continue;
+        };
         for change in changes.iter().filter(|change| change.kind.is_expiry()) {
             if let Some(lease) = change.lease.as_deref().and_then(|id| leases.get_mut(id)) {
                 lease.expiries.push((event, change));
@@ -83,16 +97,17 @@ pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
 /// Returns whether the call's answer says that its lease lives. None: it says neither.
 pub fn says_alive(op: &ClientOp) -> Option<bool> {
     match op.operation {
-        Operation::KeepAlive { result: Some(result), .. } => Some(matches!(result, KeepAliveResult::Alive { .. })),
+        Operation::KeepAlive { result: Some(result), .. } => {
+            Some(matches!(result, KeepAliveResult::Alive { .. }))
+        }
         Operation::Revoke { result: Some(result), .. } => Some(*result == EndResult::Now),
         Operation::Join { result: Some(joined), .. } => Some(!joined.no_lease),
-        Operation::Register { result: Some(result), .. } | Operation::Renew { result: Some(result), .. } => {
-            match result {
-                RegisterResult::Granted { .. } | RegisterResult::Held { .. } => Some(true),
-                RegisterResult::NoLease => Some(false),
-                RegisterResult::Taken { .. } | RegisterResult::Stale => None,
-            }
-        }
+        Operation::Register { result: Some(result), .. }
+        | Operation::Renew { result: Some(result), .. } => match result {
+            RegisterResult::Granted { .. } | RegisterResult::Held { .. } => Some(true),
+            RegisterResult::NoLease => Some(false),
+            RegisterResult::Taken { .. } | RegisterResult::Stale => None,
+        },
         _ => None,
     }
 }
@@ -124,21 +139,32 @@ impl<'t> UsedLease<'t> {
 
     /// Returns the creation and the keep-alives, unless they were refused.
     pub fn restarts(&self) -> Vec<Restart> {
-        let faults = || self.timeline.faults.felt().map(|fault| fault.felt(self.timeline.run_end()));
-        let calls = self.calls.iter().filter(|(_, op)| prolongs(op) && says_alive(op) != Some(false));
+        let faults =
+            || self.timeline.faults.felt().map(|fault| fault.felt(self.timeline.run_end()));
+        let calls =
+            self.calls.iter().filter(|(_, op)| prolongs(op) && says_alive(op) != Some(false));
         let restarts = calls.map(|(call, op)| {
             // A call without an answer can wait in a socket until the fault is over.
             let held = faults().filter(|felt| op.acked().is_none() && felt.touches(op.span()));
             let to = held.map(|felt| felt.to + BACKLOG_NS).fold(op.span().to, u64::max);
-            Restart { call: *call, node: op.node.unwrap_or_default(), span: Span { from: op.invoked, to } }
+            Restart {
+                call: *call,
+                node: op.node.unwrap_or_default(),
+                span: Span { from: op.invoked, to },
+            }
         });
         // With one order, a leader may have taken a keep-alive that it could not confirm.
-        restarts.filter(|restart| self.timeline.one_order() || self.timeline.ops[restart.call].possible()).collect()
+        restarts
+            .filter(|restart| {
+                self.timeline.one_order() || self.timeline.ops[restart.call].possible()
+            })
+            .collect()
     }
 
     /// Returns whether a revocation may have arrived by that time. `except` is a call to leave out.
     pub fn may_be_revoked(&self, by: u64, except: Option<usize>) -> bool {
-        let revokes = |op: &ClientOp| matches!(op.operation, Operation::Revoke { .. }) && op.possible();
+        let revokes =
+            |op: &ClientOp| matches!(op.operation, Operation::Revoke { .. }) && op.possible();
         self.calls.iter().any(|(call, op)| Some(*call) != except && revokes(op) && op.invoked <= by)
     }
 
@@ -153,13 +179,17 @@ impl<'t> UsedLease<'t> {
         let Some(node) = node.filter(|_| !timeline.one_order()) else {
             return self.last_proof(span.from).filter(|call| span.to < until(&timeline.ops[*call]));
         };
-        let (first, created) = *self.calls.first().filter(|(_, op)| proves(op) && op.span().to <= span.from)?;
+        let (first, created) =
+            *self.calls.first().filter(|(_, op)| proves(op) && op.span().to <= span.from)?;
         let life = Span { from: created.invoked, to: span.to };
         let is_own = created.node == Some(node) && !was_killed(timeline, node, life);
-        let has_heard = is_own || created.span().to + ns(timeline.run.bounds.confirmation) <= span.from;
+        let has_heard =
+            is_own || created.span().to + ns(timeline.run.bounds.confirmation) <= span.from;
         let knows_all = has_heard && is_calm(timeline, life);
         let mut last = (first, created);
-        for (call, op) in self.calls.iter().filter(|(_, op)| proves(op) && op.span().to <= span.from) {
+        for (call, op) in
+            self.calls.iter().filter(|(_, op)| proves(op) && op.span().to <= span.from)
+        {
             if (knows_all || op.node == Some(node)) && op.span().to < until(last.1) {
                 last = (*call, *op);
             }
@@ -175,20 +205,33 @@ impl<'t> UsedLease<'t> {
             }
             Operation::KeepAlive { result, .. } => *result == Some(KeepAliveResult::Ended),
             Operation::Renew { name, token, result: Some(result), .. } => {
-                name == grant.key && token == grant.token && !matches!(result, RegisterResult::Held { .. })
+                name == grant.key
+                    && token == grant.token
+                    && !matches!(result, RegisterResult::Held { .. })
             }
             _ => false,
         };
-        let lost = self.calls.iter().filter(|(_, op)| tells_of_loss(op)).map(|(_, op)| op.span().to);
-        let end = lost.chain(self.timeline.names.given_up_at(grant)).fold(self.timeline.run_end(), u64::min);
+        let lost =
+            self.calls.iter().filter(|(_, op)| tells_of_loss(op)).map(|(_, op)| op.span().to);
+        let end = lost
+            .chain(self.timeline.names.given_up_at(grant))
+            .fold(self.timeline.run_end(), u64::min);
         let held = Span { from: grant.acked, to: end };
-        self.history.certain().into_iter().filter_map(|(from, to)| held.meet(Span { from, to })).collect()
+        self.history
+            .certain()
+            .into_iter()
+            .filter_map(|(from, to)| held.meet(Span { from, to }))
+            .collect()
     }
 }
 
 impl<'t> LeasedGrant<'t> {
     pub fn key(&self) -> ObjectKey<'t> {
-        if self.of_group { ObjectKey::Group(self.grant.key) } else { ObjectKey::Name(self.grant.key) }
+        if self.of_group {
+            ObjectKey::Group(self.grant.key)
+        } else {
+            ObjectKey::Name(self.grant.key)
+        }
     }
 
     pub fn is_in(&self, view: &View) -> bool {
@@ -200,22 +243,38 @@ impl<'t> LeasedGrant<'t> {
     }
 
     /// Returns for each node its last view with the grant and its next one, by the same process.
-    pub fn last_seen<'h>(&self, timeline: &Timeline, horizons: &Horizons<'h>) -> Vec<[&'h Observation<'h>; 2]> {
+    pub fn last_seen<'h>(
+        &self,
+        timeline: &Timeline,
+        horizons: &Horizons<'h>,
+    ) -> Vec<[&'h Observation<'h>; 2]> {
         let Some(last_shown) = timeline.last_shown(self.key()) else { return Vec::new() };
-        let pairs = horizons.after(self.grant.invoked).filter(|_| self.is_distinct).filter_map(|views| {
-            let mut with_key = views.iter().take_while(|view| view.seen.at <= last_shown);
-            let first = with_key.position(|view| self.is_in(view.seen.view))?;
-            let next = first + views[first..].iter().position(|view| !self.is_in(view.seen.view))?;
-            Some([views[next - 1].seen, views[next].seen])
-        });
-        pairs.filter(|[with, next]| !was_killed(timeline, with.node, Span { from: with.from, to: next.at })).collect()
+        let pairs =
+            horizons.after(self.grant.invoked).filter(|_| self.is_distinct).filter_map(|views| {
+                let mut with_key = views.iter().take_while(|view| view.seen.at <= last_shown);
+                let first = with_key.position(|view| self.is_in(view.seen.view))?;
+                let next =
+                    first + views[first..].iter().position(|view| !self.is_in(view.seen.view))?;
+                Some([views[next - 1].seen, views[next].seen])
+            });
+        pairs
+            .filter(|[with, next]| {
+                !was_killed(timeline, with.node, Span { from: with.from, to: next.at })
+            })
+            .collect()
     }
 }
 
 /// Returns when the owner of a name could be certain to hold it, with or without a lease.
-pub fn certain(timeline: &Timeline, leases: &BTreeMap<&str, UsedLease>, grant: &AckedGrant) -> Vec<Span> {
+pub fn certain(
+    timeline: &Timeline,
+    leases: &BTreeMap<&str, UsedLease>,
+    grant: &AckedGrant,
+) -> Vec<Span> {
     match grant.lease.and_then(|id| leases.get(id)) {
         Some(lease) => lease.certain(grant),
-        None => Vec::from_iter(Some(timeline.names.surely_held(grant, timeline.run_end())).filter(|s| !s.is_empty())),
+        None => Vec::from_iter(
+            Some(timeline.names.surely_held(grant, timeline.run_end())).filter(|s| !s.is_empty()),
+        ),
     }
 }

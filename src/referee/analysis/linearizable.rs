@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_check::models::{GroupCall, KeyedRegisterCall, NameCall, check_groups, check_names, check_registers};
+use quorate_check::models::{
+    GroupCall, KeyedRegisterCall, NameCall, check_groups, check_names, check_registers,
+};
 use quorate_check::{Budget, CheckResult, Counterexample};
 use rayon::prelude::*;
 
@@ -43,22 +45,44 @@ pub enum KeyResult {
 pub fn check(timeline: &Timeline, scope: Scope) -> Vec<(String, KeyResult)> {
     let calls = match own::calls(&timeline.run.events) {
         Ok(calls) => calls,
-        Err(misplaced) => return vec![("the history".to_owned(), KeyResult::Unknown(misplaced.to_string()))],
+        Err(misplaced) => {
+            return vec![("the history".to_owned(), KeyResult::Unknown(misplaced.to_string()))];
+        }
     };
     let mut results = Vec::new();
     if matches!(scope, Scope::Names | Scope::Writes) {
-        let of_keys = by_key(timeline, scope, &calls.names, &calls.name_events, |call: &NameCall| &call.name);
-        results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, check_names))));
+        let of_keys =
+            by_key(timeline, scope, &calls.names, &calls.name_events, |call: &NameCall| &call.name);
+        results.par_extend(
+            of_keys
+                .into_par_iter()
+                .map(|(key, of)| (key.clone(), result(timeline, of, check_names))),
+        );
     }
     if matches!(scope, Scope::Groups | Scope::Writes) {
-        let of_keys = by_key(timeline, scope, &calls.groups, &calls.group_events, |call: &GroupCall| &call.group);
-        results.par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, check_groups))));
+        let of_keys =
+            by_key(timeline, scope, &calls.groups, &calls.group_events, |call: &GroupCall| {
+                &call.group
+            });
+        results.par_extend(
+            of_keys
+                .into_par_iter()
+                .map(|(key, of)| (key.clone(), result(timeline, of, check_groups))),
+        );
     }
     if scope == Scope::Registers {
-        let of_keys =
-            by_key(timeline, scope, &calls.registers, &calls.register_events, |call: &KeyedRegisterCall| &call.key);
-        results
-            .par_extend(of_keys.into_par_iter().map(|(key, of)| (key.clone(), result(timeline, of, check_registers))));
+        let of_keys = by_key(
+            timeline,
+            scope,
+            &calls.registers,
+            &calls.register_events,
+            |call: &KeyedRegisterCall| &call.key,
+        );
+        results.par_extend(
+            of_keys
+                .into_par_iter()
+                .map(|(key, of)| (key.clone(), result(timeline, of, check_registers))),
+        );
     }
     results
 }
@@ -79,7 +103,8 @@ fn by_key<'c, C: Clone>(
         // The end of a lease that was never created has no call of its own, and takes the first.
         let op = timeline.ops.binary_search_by_key(&(*event as u64), |op| op.index).unwrap_or(0);
         // The result of a keep-alive can show that a lease has ended.
-        let writes = timeline.ops[op].writes() || matches!(timeline.ops[op].operation, Operation::KeepAlive { .. });
+        let writes = timeline.ops[op].writes()
+            || matches!(timeline.ops[op].operation, Operation::KeepAlive { .. });
         if writes || scope != Scope::Writes {
             let (calls, ops) = keys.entry(key(call)).or_default();
             calls.push(call.clone());
@@ -89,14 +114,22 @@ fn by_key<'c, C: Clone>(
     keys.into_iter().collect()
 }
 
-fn result<C>(timeline: &Timeline, (calls, ops): KeyCalls<C>, check: fn(&[C], &Budget) -> CheckResult) -> KeyResult {
+fn result<C>(
+    timeline: &Timeline,
+    (calls, ops): KeyCalls<C>,
+    check: fn(&[C], &Budget) -> CheckResult,
+) -> KeyResult {
     match check(&calls, &Budget::steps(STEPS_MAX)) {
         CheckResult::Linearizable => KeyResult::Linearizable,
         CheckResult::Unknown(why) => KeyResult::Unknown(why),
         CheckResult::NotLinearizable(found) => {
             let Counterexample { call, calls, states_before, .. } = *found;
             let text = reason(&timeline.ops[ops[call]], &states_before);
-            KeyResult::NotLinearizable { culprit: ops[call], calls: calls.iter().map(|at| ops[*at]).collect(), text }
+            KeyResult::NotLinearizable {
+                culprit: ops[call],
+                calls: calls.iter().map(|at| ops[*at]).collect(),
+                text,
+            }
         }
     }
 }
@@ -112,12 +145,17 @@ pub fn reason(culprit: &ClientOp, states_before: &[String]) -> String {
                 ObjectKey::Register(_) => "the value",
                 ObjectKey::Other => "the state",
             };
-            format!("but after the earlier requests {subject} must have been {}", states.join(" or "))
+            format!(
+                "but after the earlier requests {subject} must have been {}",
+                states.join(" or ")
+            )
         }
     };
     // The states do not show their revisions.
     let revision = match culprit.operation {
-        Operation::Members { result: Some(list), .. } if list.revision.is_some() => "; the revision has to fit, too",
+        Operation::Members { result: Some(list), .. } if list.revision.is_some() => {
+            "; the revision has to fit, too"
+        }
         _ => "",
     };
     format!("the response was “{}”, {states}{revision}", culprit.describe())

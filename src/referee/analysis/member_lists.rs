@@ -32,27 +32,43 @@ pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
     let mut spans = BTreeMap::<&str, Vec<Span>>::new();
     let lasts = |views: &[&Observation]| Span { from: views[0].at, to: views[views.len() - 1].at };
     for views in &series {
-        let concurrent: Vec<_> = series.iter().filter(|others| lasts(others).touches(lasts(views))).collect();
+        let concurrent: Vec<_> =
+            series.iter().filter(|others| lasts(others).touches(lasts(views))).collect();
         for (group, member, had) in memberships(views) {
             // A node's own series has the member all the time.
             for others in &concurrent {
                 let first = others.partition_point(|seen| seen.at <= had.from).saturating_sub(1);
-                let last = (others.partition_point(|seen| seen.from < had.to) + 1).min(others.len());
-                let lacked = spans_where(&others[first..last.max(first)], |seen| !has(seen, group, member));
-                spans.entry(group).or_default().extend(lacked.into_iter().filter_map(|lacked| lacked.meet(had)));
+                let last =
+                    (others.partition_point(|seen| seen.from < had.to) + 1).min(others.len());
+                let lacked =
+                    spans_where(&others[first..last.max(first)], |seen| !has(seen, group, member));
+                spans
+                    .entry(group)
+                    .or_default()
+                    .extend(lacked.into_iter().filter_map(|lacked| lacked.meet(had)));
             }
         }
     }
     let of_group = |(group, spans): (&str, Vec<Span>)| {
-        let found =
-            |span: Span| MemberDisagreement { group: group.to_owned(), from_ms: ms(span.from), to_ms: ms(span.to) };
-        merged(spans).into_iter().filter(|span| span.len() >= SHORTEST_NS).map(found).collect::<Vec<_>>()
+        let found = |span: Span| MemberDisagreement {
+            group: group.to_owned(),
+            from_ms: ms(span.from),
+            to_ms: ms(span.to),
+        };
+        merged(spans)
+            .into_iter()
+            .filter(|span| span.len() >= SHORTEST_NS)
+            .map(found)
+            .collect::<Vec<_>>()
     };
     spans.into_iter().flat_map(of_group).collect()
 }
 
 /// Returns a node's views, in series between which it was stopped or not observed.
-pub fn unbroken_views<'t, 'a>(timeline: &'t Timeline<'a>, node: NodeId) -> Vec<Vec<&'t Observation<'a>>> {
+pub fn unbroken_views<'t, 'a>(
+    timeline: &'t Timeline<'a>,
+    node: NodeId,
+) -> Vec<Vec<&'t Observation<'a>>> {
     let views: Vec<&Observation> = timeline.views.iter().filter(|seen| seen.node == node).collect();
     let series = views.chunk_by(|one, next| {
         let between = Span { from: one.at, to: next.at };
@@ -79,8 +95,9 @@ fn memberships<'a>(views: &[&Observation<'a>]) -> Vec<(&'a str, &'a str, Span)> 
     let mut closed = Vec::new();
     for seen in views {
         let groups = seen.view.groups.iter();
-        let now: BTreeSet<(&str, &str)> =
-            groups.flat_map(|(group, members)| members.iter().map(move |m| (group.as_str(), m.as_str()))).collect();
+        let now: BTreeSet<(&str, &str)> = groups
+            .flat_map(|(group, members)| members.iter().map(move |m| (group.as_str(), m.as_str())))
+            .collect();
         closed.extend(open.extract_if(.., |key, _| !now.contains(key)));
         for key in now {
             open.entry(key).or_insert(Span::at(seen.at)).to = seen.from;

@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::faults::Span;
 use crate::run::finished::ServerNaming;
 use crate::run::history::{
-    ANSWER_DROPPED, CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
-    Process, RegisterResult, Side,
+    ANSWER_DROPPED, CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult,
+    ObjectKey, Operation, Process, RegisterResult, Side,
 };
 use crate::run::registers::{CasResult, ReadResult};
 
@@ -156,9 +156,15 @@ impl<'a> ClientOp<'a> {
         let ended = |result: &Option<EndResult>| matches!(result, None | Some(EndResult::Now));
         self.possible()
             && match self.operation {
-                Operation::Register { result, .. } => matches!(result, None | Some(RegisterResult::Granted { .. })),
-                Operation::Join { result, .. } => result.as_ref().is_none_or(|joined| joined.new && !joined.no_lease),
-                Operation::Unregister { result, .. } | Operation::Leave { result, .. } => ended(result),
+                Operation::Register { result, .. } => {
+                    matches!(result, None | Some(RegisterResult::Granted { .. }))
+                }
+                Operation::Join { result, .. } => {
+                    result.as_ref().is_none_or(|joined| joined.new && !joined.no_lease)
+                }
+                Operation::Unregister { result, .. } | Operation::Leave { result, .. } => {
+                    ended(result)
+                }
                 Operation::Write { .. } => true,
                 Operation::Cas { result, .. } => *result != Some(CasResult::Mismatch),
                 // Grants that end with a lease are counted one by one.
@@ -182,7 +188,11 @@ impl<'a> ClientOp<'a> {
                 format!("register {name} for {owner}{}{}", under(lease), registered_as(result))
             }
             Operation::Renew { name, owner, lease, token, result } => {
-                format!("renew {name} for {owner}{} with token {token}{}", under(lease), registered_as(result))
+                format!(
+                    "renew {name} for {owner}{} with token {token}{}",
+                    under(lease),
+                    registered_as(result)
+                )
             }
             Operation::Unregister { name, token, result } => {
                 format!("unregister {name}{}{}", with_token(token), ended_as(result))
@@ -238,14 +248,20 @@ impl<'a> ClientOp<'a> {
                 };
                 format!("keep lease {lease} alive{result}")
             }
-            Operation::Revoke { lease, result } => format!("revoke lease {lease}{}", ended_as(result)),
+            Operation::Revoke { lease, result } => {
+                format!("revoke lease {lease}{}", ended_as(result))
+            }
             Operation::Leave { group, member, token, result } => {
                 format!("leave {group} as {member}{}{}", with_token(token), ended_as(result))
             }
             Operation::Members { group, result } => match result {
                 Some(membership) => {
-                    let members: Vec<&str> = membership.members.iter().map(String::as_str).collect();
-                    let revision = membership.revision.map(|r| format!(" at revision {r}")).unwrap_or_default();
+                    let members: Vec<&str> =
+                        membership.members.iter().map(String::as_str).collect();
+                    let revision = membership
+                        .revision
+                        .map(|r| format!(" at revision {r}"))
+                        .unwrap_or_default();
                     format!("members of {group}: {{{}}}{revision}", members.join(", "))
                 }
                 None => format!("members of {group}"),
@@ -277,7 +293,9 @@ fn registered_as(result: &Option<RegisterResult>) -> String {
     match result {
         Some(RegisterResult::Granted { token }) => format!(": granted, token {token}"),
         Some(RegisterResult::Held { token }) => format!(": held already, token {token}"),
-        Some(RegisterResult::Taken { owner, token }) => format!(": taken by {owner}, token {token}"),
+        Some(RegisterResult::Taken { owner, token }) => {
+            format!(": taken by {owner}, token {token}")
+        }
         Some(RegisterResult::Stale) => ": that grant no longer exists".to_owned(),
         Some(RegisterResult::NoLease) => ": the lease has ended".to_owned(),
         None => String::new(),

@@ -50,20 +50,29 @@ struct Hold<'a> {
 pub fn find_duplicates(timeline: &Timeline) -> Duplicates {
     let mut names: BTreeSet<&str> = timeline.names.keys().collect();
     names.extend(timeline.views.iter().flat_map(|seen| seen.view.names.keys().map(String::as_str)));
-    let list: Vec<Duplicate> = names.into_iter().flat_map(|name| duplicates_of(timeline, name)).collect();
+    let list: Vec<Duplicate> =
+        names.into_iter().flat_map(|name| duplicates_of(timeline, name)).collect();
     let seconds = list.iter().fold(0.0, |sum, found| sum + (found.to_ms - found.from_ms) / 1e3);
     let mut names: BTreeSet<&str> = list.iter().map(|found| found.name.as_str()).collect();
     let with_two = names.len();
     names.extend(wanted_by_two(timeline));
-    Duplicates { seconds: (seconds * 1e3).round() / 1e3, names: with_two, judged: names.len(), list }
+    Duplicates {
+        seconds: (seconds * 1e3).round() / 1e3,
+        names: with_two,
+        judged: names.len(),
+        list,
+    }
 }
 
 /// Returns the names that somebody was granted, and somebody else asked for.
 fn wanted_by_two<'a>(timeline: &Timeline<'a>) -> impl Iterator<Item = &'a str> {
     timeline.ops.iter().filter_map(|op| match op.operation {
-        Operation::Register { name, owner, .. } => {
-            timeline.names.of(name).iter().any(|grant| grant.owner != owner).then_some(name.as_str())
-        }
+        Operation::Register { name, owner, .. } => timeline
+            .names
+            .of(name)
+            .iter()
+            .any(|grant| grant.owner != owner)
+            .then_some(name.as_str()),
         _ => None,
     })
 }
@@ -121,10 +130,16 @@ pub fn hold_of(timeline: &Timeline, grant: &AckedGrant) -> Span {
     let recorded = timeline.is_recorded_loser(grant);
     let taken_away = recorded || timeline.names.may_end_at(grant).is_none();
     if !timeline.one_order() && taken_away {
-        let records =
-            |report: &&ConflictReport| report.records.iter().any(|r| r.name == grant.key && r.loser.1 == grant.token);
+        let records = |report: &&ConflictReport| {
+            report.records.iter().any(|r| r.name == grant.key && r.loser.1 == grant.token)
+        };
         let reports = timeline.reports.iter().filter(|_| recorded).filter(records);
-        let known = reports.map(|report| report.at).min().into_iter().chain(withdrawn_at(timeline, grant)).min();
+        let known = reports
+            .map(|report| report.at)
+            .min()
+            .into_iter()
+            .chain(withdrawn_at(timeline, grant))
+            .min();
         span.to = span.to.min(known.unwrap_or(u64::MAX)).max(span.from);
     }
     span
@@ -146,14 +161,20 @@ fn held_by_clients<'a>(timeline: &'a Timeline, name: &str) -> Vec<Hold<'a>> {
 /// after that. For a grant that was never shown, returns when its own node was first observed
 /// without it.
 pub fn withdrawn_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
-    let shows = |seen: &Observation| seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token);
+    let shows = |seen: &Observation| {
+        seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token)
+    };
     let range = timeline.showing(grant.key);
     let first = range.start;
     let showing = &timeline.views[range];
     let Some(last) = showing.iter().rposition(shows) else {
-        return timeline.views_from(grant.acked).find(|seen| Some(seen.node) == grant.node).map(|seen| seen.at);
+        return timeline
+            .views_from(grant.acked)
+            .find(|seen| Some(seen.node) == grant.node)
+            .map(|seen| seen.at);
     };
-    let nodes: BTreeSet<u64> = showing.iter().filter(|seen| shows(seen)).map(|seen| seen.node).collect();
+    let nodes: BTreeSet<u64> =
+        showing.iter().filter(|seen| shows(seen)).map(|seen| seen.node).collect();
     let since = &timeline.views[first + last + 1..];
     let looked_at = nodes.iter().all(|node| since.iter().any(|seen| seen.node == *node));
     looked_at.then_some(showing[last].at)
@@ -172,13 +193,18 @@ fn shown_by_nodes<'a>(timeline: &'a Timeline, name: &str) -> Vec<Hold<'a>> {
                 holds.push(Hold { owner, node: Some(*node), span });
             }
         };
-        for seen in timeline.views[timeline.showing(name)].iter().filter(|seen| seen.node == *node) {
-            let now = seen.view.names.get(name).map(|(owner, token)| (owner.as_str(), token.as_str()));
+        for seen in timeline.views[timeline.showing(name)].iter().filter(|seen| seen.node == *node)
+        {
+            let now =
+                seen.view.names.get(name).map(|(owner, token)| (owner.as_str(), token.as_str()));
             match (&mut row, now) {
-                (Some((owner, token, span)), Some(now)) if now == (*owner, *token) => span.to = seen.from,
+                (Some((owner, token, span)), Some(now)) if now == (*owner, *token) => {
+                    span.to = seen.from
+                }
                 _ => {
                     end(row.take());
-                    row = now.map(|(owner, token)| (owner, token, Span { from: seen.at, to: seen.at }));
+                    row = now
+                        .map(|(owner, token)| (owner, token, Span { from: seen.at, to: seen.at }));
                 }
             }
         }
@@ -193,12 +219,14 @@ fn given_up_at(timeline: &Timeline, name: &str, owner: &str, token: &str) -> u64
         Some(grant) => timeline.names.may_end_at(grant).unwrap_or(u64::MAX),
         // No client knows of this grant, so every call that could have ended it may have.
         None => {
-            let requests = || timeline.names.unanswered(name).filter(|request| request.owner == owner);
+            let requests =
+                || timeline.names.unanswered(name).filter(|request| request.owner == owner);
             let requested = requests().map(|request| request.span.from).min().unwrap_or(0);
             let ends = timeline.names.endings(name).iter();
             let given_up = ends.filter(|end| end.may_end(owner, Some(token), requested, requested));
             let leases = requests().filter_map(|request| timeline.leases.get(request.lease?));
-            let expired = leases.map(|lease| lease.may_end()).filter(|end| *end < timeline.run_end());
+            let expired =
+                leases.map(|lease| lease.may_end()).filter(|end| *end < timeline.run_end());
             given_up.map(|end| end.span.from).chain(expired).min().unwrap_or(u64::MAX)
         }
     }

@@ -38,18 +38,34 @@ impl<'t> Propagation<'t> {
         let lasting = faults.felt().filter(|fault| fault.lasts);
         let lasting_from = lasting.map(|fault| fault.begin.from).min().unwrap_or(u64::MAX);
         let kills = faults.felt().filter(|fault| fault.kills());
-        let kills = kills.flat_map(|fault| fault.nodes.iter().map(move |node| (*node, fault.felt(u64::MAX))));
+        let kills = kills
+            .flat_map(|fault| fault.nodes.iter().map(move |node| (*node, fault.felt(u64::MAX))));
         let outside = nodes.iter().filter(|node| !timeline.in_core(**node));
-        let losses: Vec<_> =
-            kills.chain(outside.map(|node| (*node, Span { from: lasting_from, to: u64::MAX }))).collect();
+        let losses: Vec<_> = kills
+            .chain(outside.map(|node| (*node, Span { from: lasting_from, to: u64::MAX })))
+            .collect();
         let disturbances = disturbances(timeline);
-        let loses = |node: NodeId, within: Span| losses.iter().any(|(of, span)| *of == node && span.touches(within));
-        let wipes = disturbances.iter().filter(|span| nodes.iter().all(|node| loses(*node, **span)));
+        let loses = |node: NodeId, within: Span| {
+            losses.iter().any(|(of, span)| *of == node && span.touches(within))
+        };
+        let wipes =
+            disturbances.iter().filter(|span| nodes.iter().all(|node| loses(*node, **span)));
         let wipes = wipes.map(|span| span.from).collect();
         // With one order, an answer is not of the node that gives it.
-        let cuts =
-            faults.felt().filter(|_| !timeline.one_order()).filter_map(|fault| certain_cut(timeline, fault)).collect();
-        Self { timeline, horizons: Horizons::of(timeline), disturbances, losses, wipes, cuts, lasting_from }
+        let cuts = faults
+            .felt()
+            .filter(|_| !timeline.one_order())
+            .filter_map(|fault| certain_cut(timeline, fault))
+            .collect();
+        Self {
+            timeline,
+            horizons: Horizons::of(timeline),
+            disturbances,
+            losses,
+            wipes,
+            cuts,
+            lasting_from,
+        }
     }
 
     /// Returns the earliest time at which `to` can learn of what `from` does at `at`. News may wait
@@ -60,25 +76,25 @@ impl<'t> Propagation<'t> {
         }
         // Dijkstra's algorithm: the node that learns next passes the news on.
         let nodes = self.timeline.run.header.nodes.iter();
-        let mut waiting = nodes.map(|node| (self.next_contact(from, *node, at), *node)).collect::<Vec<_>>();
+        let mut waiting =
+            nodes.map(|node| (self.next_contact(from, *node, at), *node)).collect::<Vec<_>>();
         while let Some((learnt, node)) = waiting.iter().min().copied() {
             if node == to {
                 return learnt;
             }
             waiting.retain(|(_, other)| *other != node);
-            waiting.iter_mut().for_each(|(at, other)| *at = self.next_contact(node, *other, learnt).min(*at));
+            waiting
+                .iter_mut()
+                .for_each(|(at, other)| *at = self.next_contact(node, *other, learnt).min(*at));
         }
         at
     }
 
     /// Returns the first time from `at` on at which no cut keeps `to` from hearing `from`.
     fn next_contact(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
-        self.cuts.iter().fold(
-            at,
-            |at, (cut, apart)| {
-                if cut.touches(Span::at(at)) && apart.contains(&(from, to)) { cut.to } else { at }
-            },
-        )
+        self.cuts.iter().fold(at, |at, (cut, apart)| {
+            if cut.touches(Span::at(at)) && apart.contains(&(from, to)) { cut.to } else { at }
+        })
     }
 
     /// Returns a cut that certainly kept all news of `from` away from `to` during the span.
@@ -93,7 +109,8 @@ impl<'t> Propagation<'t> {
         let stalls = &self.timeline.stalls;
         // With consensus, a follower applies a write only once its own disk has it.
         let is_slow = self.timeline.one_order() || at >= self.lasting_from;
-        let end = stalls.after(at, ns(if is_slow { bounds.convergence } else { bounds.confirmation }));
+        let end =
+            stalls.after(at, ns(if is_slow { bounds.convergence } else { bounds.confirmation }));
         let met = self.disturbances_from(at).iter().take_while(|span| span.from <= end);
         met.map(|span| span.to).fold(end, u64::max)
     }
@@ -120,10 +137,13 @@ impl<'t> Propagation<'t> {
         }
         let views = self.horizons.within(to, life);
         // The first such view may fall into the merge of a state, which takes several steps.
-        let [first, next, ..] = &views[views.partition_point(|view| view.includes_of(from) <= at)..] else {
+        let [first, next, ..] =
+            &views[views.partition_point(|view| view.includes_of(from) <= at)..]
+        else {
             return None;
         };
-        (!was_killed(self.timeline, from, Span { from: at, to: first.includes_of(from) })).then_some(next.seen.from)
+        (!was_killed(self.timeline, from, Span { from: at, to: first.includes_of(from) }))
+            .then_some(next.seen.from)
     }
 
     /// Returns the time until which a running node certainly remembers what `node` knew at `at`.
@@ -132,20 +152,30 @@ impl<'t> Propagation<'t> {
             return u64::MAX;
         }
         let alone = Span { from: at, to: self.settled(at) };
-        let own = self.losses.iter().filter(|(of, span)| *of == node && span.touches(alone)).map(|(_, span)| span.from);
-        own.chain(self.wipes.iter().copied().filter(|from| *from > alone.to)).min().unwrap_or(u64::MAX)
+        let own = self
+            .losses
+            .iter()
+            .filter(|(of, span)| *of == node && span.touches(alone))
+            .map(|(_, span)| span.from);
+        own.chain(self.wipes.iter().copied().filter(|from| *from > alone.to))
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     /// Returns whether these nodes certainly heard each other all through the span.
     pub fn is_calm(&self, span: Span, nodes: &[NodeId]) -> bool {
         self.disturbances_from(span.from).first().is_none_or(|next| next.from > span.to)
-            && (span.to < self.lasting_from || nodes.iter().all(|node| self.timeline.in_core(*node)))
+            && (span.to < self.lasting_from
+                || nodes.iter().all(|node| self.timeline.in_core(*node)))
     }
 
     /// Returns the time from which `node` may stop showing a grant without a lease, which `home`
     /// made at `made`, for the reason that `home` is away.
     pub fn dropped_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
-        let away = self.disturbances_from(made).first().filter(|_| self.drops_with_contact() && node != home);
+        let away = self
+            .disturbances_from(made)
+            .first()
+            .filter(|_| self.drops_with_contact() && node != home);
         away.map_or(u64::MAX, |span| span.from)
     }
 
@@ -161,11 +191,18 @@ impl<'t> Propagation<'t> {
 
 fn disturbances(timeline: &Timeline) -> Vec<Span> {
     let bounds = timeline.run.bounds;
-    let disturbs = |fault: &&RecordedFault| !matches!(fault.action, ActionName::DropAnswers | ActionName::Skew);
+    let disturbs = |fault: &&RecordedFault| {
+        !matches!(fault.action, ActionName::DropAnswers | ActionName::Skew)
+    };
     let faults = timeline.faults.felt().filter(disturbs);
     let faults = faults.map(|fault| if fault.lasts { fault.begin } else { fault.felt(u64::MAX) });
     // After a long stall, nodes may take each other for dead.
-    let stalls = timeline.stalls.all().iter().copied().filter(|stall| stall.len() >= ns(bounds.confirmation));
+    let stalls = timeline
+        .stalls
+        .all()
+        .iter()
+        .copied()
+        .filter(|stall| stall.len() >= ns(bounds.confirmation));
     let mut spans: Vec<Span> = faults.chain(stalls).collect();
     spans.sort_unstable();
     let mut merged: Vec<Span> = Vec::new();
@@ -179,14 +216,20 @@ fn disturbances(timeline: &Timeline) -> Vec<Span> {
     merged
 }
 
-fn certain_cut(timeline: &Timeline, fault: &RecordedFault) -> Option<(Span, BTreeSet<(NodeId, NodeId)>)> {
+fn certain_cut(
+    timeline: &Timeline,
+    fault: &RecordedFault,
+) -> Option<(Span, BTreeSet<(NodeId, NodeId)>)> {
     let span = fault.in_force(timeline.run_end())?;
     let nodes = &timeline.run.header.nodes;
     // Both ends cut a link, but a node that was stopped does so only after it has woken up.
     let was_stopped = |node: NodeId| timeline.faults.stopped_within(node, span);
-    let is_cut = |from: NodeId, to: NodeId| fault.cut.contains(&(from, to)) && !(was_stopped(from) && was_stopped(to));
-    let heard_by =
-        |from: NodeId| -> BTreeSet<NodeId> { nodes.iter().copied().filter(|to| !is_cut(from, *to)).collect() };
+    let is_cut = |from: NodeId, to: NodeId| {
+        fault.cut.contains(&(from, to)) && !(was_stopped(from) && was_stopped(to))
+    };
+    let heard_by = |from: NodeId| -> BTreeSet<NodeId> {
+        nodes.iter().copied().filter(|to| !is_cut(from, *to)).collect()
+    };
     let apart = nodes.iter().flat_map(|from| {
         let reached = audience(*from, heard_by);
         nodes.iter().filter(move |to| !reached.contains(to)).map(move |to| (*from, *to))

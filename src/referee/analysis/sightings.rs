@@ -105,21 +105,30 @@ impl<'a> Sightings<'a> {
 
     /// Returns the process that ran at the node all through the span.
     pub fn viewpoint(&self, node: NodeId, span: Span) -> Option<usize> {
-        let place = |node: Option<NodeId>| self.timeline.run.header.nodes.iter().position(|of| Some(*of) == node);
+        let place = |node: Option<NodeId>| {
+            self.timeline.run.header.nodes.iter().position(|of| Some(*of) == node)
+        };
         let wanted = (place(Some(node)), span.to);
-        let at = self.viewpoints.partition_point(|viewpoint| (place(viewpoint.node), viewpoint.span.to) < wanted);
+        let at = self
+            .viewpoints
+            .partition_point(|viewpoint| (place(viewpoint.node), viewpoint.span.to) < wanted);
         let viewpoint = self.viewpoints.get(at)?;
         (viewpoint.node == Some(node) && viewpoint.span.from <= span.from).then_some(at)
     }
 
     fn entry(&mut self, (key, member): EntryId<'a>) -> &mut EntryHistory<'a> {
-        self.entries.entry((key, member)).or_insert_with(|| EntryHistory { key, member, ..EntryHistory::default() })
+        self.entries.entry((key, member)).or_insert_with(|| EntryHistory {
+            key,
+            member,
+            ..EntryHistory::default()
+        })
     }
 
     /// Returns the viewpoint that has responded to a request.
     pub fn viewpoint_of(&self, op: &ClientOp) -> Option<usize> {
         let promises = self.timeline.run.promises;
-        let is_ordered = if op.operation.is_read() { promises.linearizable } else { promises.one_order };
+        let is_ordered =
+            if op.operation.is_read() { promises.linearizable } else { promises.one_order };
         if is_ordered { Some(CLUSTER) } else { self.viewpoint(op.node?, op.span()) }
     }
 
@@ -150,7 +159,9 @@ impl<'a> Sightings<'a> {
                 self.entry((grant.key, of_group.then_some(grant.owner))).grants.push(grant.clone());
             }
             // The end of a lease reaches each server in its own way, which `Knowledge` follows.
-            let is_removal = |end: &&GrantEnd| !end.came_late && timeline.ops[end.call].operation.lease().is_none();
+            let is_removal = |end: &&GrantEnd| {
+                !end.came_late && timeline.ops[end.call].operation.lease().is_none()
+            };
             for end in index.all_endings().filter(is_removal) {
                 self.entry((end.key, end.member)).ends.push(end.clone());
             }
@@ -166,9 +177,15 @@ impl<'a> Sightings<'a> {
             }
             Operation::Register { name, owner, result: Some(result), .. }
             | Operation::Renew { name, owner, result: Some(result), .. } => match result {
-                RegisterResult::Granted { token } => self.add_holder((name, None), call, holder(owner, token), true),
-                RegisterResult::Held { token } => self.see((name, None), call, holder(owner, token)),
-                RegisterResult::Taken { owner, token } => self.see((name, None), call, holder(owner, token)),
+                RegisterResult::Granted { token } => {
+                    self.add_holder((name, None), call, holder(owner, token), true)
+                }
+                RegisterResult::Held { token } => {
+                    self.see((name, None), call, holder(owner, token))
+                }
+                RegisterResult::Taken { owner, token } => {
+                    self.see((name, None), call, holder(owner, token))
+                }
                 RegisterResult::Stale | RegisterResult::NoLease => {}
             },
             Operation::Join { group, member, result: Some(joined), .. } if !joined.no_lease => {
@@ -187,7 +204,10 @@ impl<'a> Sightings<'a> {
                 self.add_end((group, Some(member)), call, token.as_deref(), result.as_ref());
             }
             Operation::Whereis { name, result: Some(found) } => {
-                let shown = found.owner.as_deref().map(|owner| holder(owner, found.token.as_deref().unwrap_or("")));
+                let shown = found
+                    .owner
+                    .as_deref()
+                    .map(|owner| holder(owner, found.token.as_deref().unwrap_or("")));
                 self.see((name, None), call, shown.unwrap_or(Shown::Nobody));
             }
             Operation::Members { group, result: Some(found) } => {
@@ -203,13 +223,21 @@ impl<'a> Sightings<'a> {
     fn add_holder(&mut self, id: EntryId<'a>, call: usize, holder: Shown<'a>, is_new: bool) {
         // A renewal, and a join under another lease, replace what is there.
         let operation = self.timeline.ops[call].operation;
-        if is_new && matches!(operation, Operation::Register { .. } | Operation::Join { lease: None, .. }) {
+        if is_new
+            && matches!(operation, Operation::Register { .. } | Operation::Join { lease: None, .. })
+        {
             self.see(id, call, Shown::Nobody);
         }
         self.see(id, call, holder);
     }
 
-    fn add_end(&mut self, id: EntryId<'a>, call: usize, token: Option<&'a str>, result: Option<&EndResult>) {
+    fn add_end(
+        &mut self,
+        id: EntryId<'a>,
+        call: usize,
+        token: Option<&'a str>,
+        result: Option<&EndResult>,
+    ) {
         match (result, token) {
             (Some(EndResult::Now), None) => self.see(id, call, Shown::Somebody),
             (Some(EndResult::Absent), _) => self.see(id, call, Shown::Nobody),
@@ -236,12 +264,17 @@ impl<'a> Sightings<'a> {
                     let known: Vec<EntryId> = known.take_while(|id| id.0 == group).collect();
                     for id in known {
                         let member = id.1.filter(|member| found.members.contains(*member));
-                        self.see(id, call, member.map_or(Shown::Nobody, |member| Shown::Holder(member, None)));
+                        self.see(
+                            id,
+                            call,
+                            member.map_or(Shown::Nobody, |member| Shown::Holder(member, None)),
+                        );
                     }
                 }
                 Operation::Revoke { lease, result: Some(EndResult::Now) } => {
                     for id in bound.get(lease.as_str()).into_iter().flatten() {
-                        let end = GrantEnd::new(&timeline.ops, call, id.0, id.1, EndTarget::Lease(lease));
+                        let end =
+                            GrantEnd::new(&timeline.ops, call, id.0, id.1, EndTarget::Lease(lease));
                         self.entry(*id).ends.push(end);
                     }
                 }
@@ -253,12 +286,15 @@ impl<'a> Sightings<'a> {
     /// Sorts the views by viewpoint, and adds the entries that only views have.
     fn add_views(&mut self) -> Vec<ViewSeries<'a>> {
         let timeline = self.timeline;
-        let mut by_viewpoint: BTreeMap<(NodeId, Option<usize>), Vec<&Observation>> = BTreeMap::new();
+        let mut by_viewpoint: BTreeMap<(NodeId, Option<usize>), Vec<&Observation>> =
+            BTreeMap::new();
         for seen in &timeline.views {
             let viewpoint = self.viewpoint(seen.node, Span { from: seen.from, to: seen.at });
             by_viewpoint.entry((seen.node, viewpoint)).or_default().push(seen);
         }
-        let series = by_viewpoint.into_iter().map(|((node, viewpoint), views)| ViewSeries::of(node, viewpoint, &views));
+        let series = by_viewpoint
+            .into_iter()
+            .map(|((node, viewpoint), views)| ViewSeries::of(node, viewpoint, &views));
         let series: Vec<ViewSeries> = series.collect();
         for id in series.iter().flat_map(|series| series.showing.keys()) {
             self.entry(*id);
@@ -280,10 +316,15 @@ impl<'a> ViewSeries<'a> {
     fn of(node: NodeId, viewpoint: Option<usize>, views: &[&Observation<'a>]) -> Self {
         let mut showing: HashMap<EntryId, Vec<(Range<usize>, Shown)>> = HashMap::new();
         for (at, seen) in views.iter().enumerate() {
-            let names =
-                seen.view.names.iter().map(|(name, (owner, token))| ((name.as_str(), None), holder(owner, token)));
+            let names = seen
+                .view
+                .names
+                .iter()
+                .map(|(name, (owner, token))| ((name.as_str(), None), holder(owner, token)));
             let members = seen.view.groups.iter().flat_map(|(group, members)| {
-                members.iter().map(move |member| ((group.as_str(), Some(member.as_str())), Shown::Holder(member, None)))
+                members.iter().map(move |member| {
+                    ((group.as_str(), Some(member.as_str())), Shown::Holder(member, None))
+                })
             });
             for (id, shown) in names.chain(members) {
                 let ranges = showing.entry(id).or_default();
@@ -304,7 +345,15 @@ impl<'a> ViewSeries<'a> {
             let viewpoint = self.viewpoint;
             let looks = self.looks.clone();
             if !range.is_empty() {
-                entry.sightings.push(Sighting { node, viewpoint, shown, call: None, is_own: true, looks, range });
+                entry.sightings.push(Sighting {
+                    node,
+                    viewpoint,
+                    shown,
+                    call: None,
+                    is_own: true,
+                    looks,
+                    range,
+                });
             }
         };
         let mut next = 0;
@@ -326,10 +375,14 @@ impl<'a> EntryHistory<'a> {
         match shown {
             Shown::Somebody => those(&|_| true),
             Shown::Holder(owner, None) => those(&|grant| grant.owner == owner),
-            Shown::Holder(owner, token) => match those(&|grant| grant.owner == owner && grant.token == token) {
-                none if none.is_empty() => those(&|grant| grant.owner == owner && grant.token.is_none()),
-                exact => exact,
-            },
+            Shown::Holder(owner, token) => {
+                match those(&|grant| grant.owner == owner && grant.token == token) {
+                    none if none.is_empty() => {
+                        those(&|grant| grant.owner == owner && grant.token.is_none())
+                    }
+                    exact => exact,
+                }
+            }
             Shown::Nobody | Shown::Not(_) | Shown::Ended(_) => Vec::new(),
         }
     }
@@ -339,7 +392,8 @@ impl<'a> EntryHistory<'a> {
         if self.grants.iter().all(|grant| grant.token.is_some()) {
             return;
         }
-        let mut shown: Vec<(Span, Shown)> = self.sightings.iter().map(|seen| (seen.first(), seen.shown)).collect();
+        let mut shown: Vec<(Span, Shown)> =
+            self.sightings.iter().map(|seen| (seen.first(), seen.shown)).collect();
         shown.sort_by_key(|(look, _)| look.to);
         for (look, shown) in shown {
             let Shown::Holder(_, token @ Some(_)) = shown else { continue };
@@ -354,8 +408,14 @@ impl<'a> EntryHistory<'a> {
     /// Names a grant in a sentence.
     pub fn describe(&self, grant: usize) -> String {
         let GrantRequest { owner, token, .. } = self.grants[grant];
-        let token = token.filter(|token| *token != owner).map(|token| format!(" (token {token})")).unwrap_or_default();
-        format!("the {} of {owner}{token}", if self.member.is_some() { "membership" } else { "grant" })
+        let token = token
+            .filter(|token| *token != owner)
+            .map(|token| format!(" (token {token})"))
+            .unwrap_or_default();
+        format!(
+            "the {} of {owner}{token}",
+            if self.member.is_some() { "membership" } else { "grant" }
+        )
     }
 
     /// Returns a clause that says what the node showed.
@@ -363,7 +423,9 @@ impl<'a> EntryHistory<'a> {
         let server = timeline.run.server_name(seen.node);
         let at = seconds(look.to);
         match (seen.call, seen.shown, self.member) {
-            (Some(call), ..) => format!("{server} answered “{}” at {at}", timeline.ops[call].describe()),
+            (Some(call), ..) => {
+                format!("{server} answered “{}” at {at}", timeline.ops[call].describe())
+            }
             (None, Shown::Holder(owner, Some(token)), _) => {
                 format!("{server} showed {owner} (token {token}) at {at}")
             }
@@ -407,7 +469,8 @@ fn holder<'a>(owner: &'a str, token: &'a str) -> Shown<'a> {
 fn viewpoints(timeline: &Timeline) -> Vec<Viewpoint> {
     let mut all = vec![Viewpoint { node: None, span: Span { from: 0, to: u64::MAX } }];
     for node in &timeline.run.header.nodes {
-        let kills = timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(node));
+        let kills =
+            timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(node));
         let mut from = 0;
         for kill in kills.map(|fault| fault.felt(u64::MAX)).chain([Span::at(u64::MAX)]) {
             if from < kill.from {

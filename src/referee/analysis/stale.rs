@@ -46,11 +46,16 @@ pub fn find(timeline: &Timeline) -> StaleReads {
                 (None, _) => missed_grant(timeline, &timeline.names, name, None, op, ended),
             },
             Operation::Members { group, result: Some(read) } => {
-                let stays = read.members.iter().filter_map(|member| removal_of(timeline, group, member, op));
+                let stays = read
+                    .members
+                    .iter()
+                    .filter_map(|member| removal_of(timeline, group, member, op));
                 let members = timeline.groups.of(group).iter().map(|grant| grant.owner);
                 let missing = members.filter(|member| !read.members.contains(*member));
                 stays
-                    .chain(missing.filter_map(|m| missed_grant(timeline, &timeline.groups, group, Some(m), op, ended)))
+                    .chain(missing.filter_map(|m| {
+                        missed_grant(timeline, &timeline.groups, group, Some(m), op, ended)
+                    }))
                     .min()
             }
             _ => continue,
@@ -67,23 +72,35 @@ pub fn find(timeline: &Timeline) -> StaleReads {
 }
 
 /// Returns what ended or replaced the shown grant before the read began.
-fn replaced_grant(timeline: &Timeline, name: &str, token: &str, read: &ClientOp) -> Option<Replacement> {
+fn replaced_grant(
+    timeline: &Timeline,
+    name: &str,
+    token: &str,
+    read: &ClientOp,
+) -> Option<Replacement> {
     let grant = timeline.grant(name, token)?;
     let ends = timeline.names.ended_by(grant).filter_map(|end| Some((end.acked?, end.call)));
-    let bare = timeline.names.endings(name).iter().filter(|end| ends_any_grant(timeline, end, grant));
+    let bare =
+        timeline.names.endings(name).iter().filter(|end| ends_any_grant(timeline, end, grant));
     let bare = bare.filter_map(|end| Some((end.acked?, end.call)));
     let successors = timeline.names.of(name).iter().filter(|next| {
-        next.fresh && next.owner != grant.owner && next.invoked >= grant.acked && !timeline.is_recorded_loser(next)
+        next.fresh
+            && next.owner != grant.owner
+            && next.invoked >= grant.acked
+            && !timeline.is_recorded_loser(next)
     });
     // Without consensus, the successor may have come and gone on the other side of a cut.
-    let successors = successors.filter(|next| timeline.names.may_end_at(next).is_none_or(|at| at > read.invoked));
+    let successors = successors
+        .filter(|next| timeline.names.may_end_at(next).is_none_or(|at| at > read.invoked));
     let successors = successors.map(|next| (next.acked, next.op));
     ends.chain(bare).chain(successors).filter(|(since, _)| *since < read.invoked).min()
 }
 
 fn ends_any_grant(timeline: &Timeline, end: &GrantEnd, grant: &AckedGrant) -> bool {
     // Without consensus, a call without a token certainly ends only grants of its own node.
-    end.token().is_none() && grant.acked <= end.span.from && (timeline.one_order() || Some(end.node) == grant.node)
+    end.token().is_none()
+        && grant.acked <= end.span.from
+        && (timeline.one_order() || Some(end.node) == grant.node)
 }
 
 /// Returns a grant that the read should have shown: acknowledged before the read began, and not
@@ -99,7 +116,9 @@ fn missed_grant(
     grants
         .of(key)
         .iter()
-        .filter(|grant| owner.is_none_or(|owner| owner == grant.owner) && grant.acked < read.invoked)
+        .filter(|grant| {
+            owner.is_none_or(|owner| owner == grant.owner) && grant.acked < read.invoked
+        })
         .filter(|grant| grants.may_end_at(grant).is_none_or(|at| at > read_ended))
         .filter(|grant| owner.is_some() || !timeline.is_recorded_loser(grant))
         .map(|grant| (grant.acked, grant.op))
@@ -107,7 +126,12 @@ fn missed_grant(
 }
 
 /// Returns what removed a member that the read still shows, unless it may have joined again.
-fn removal_of(timeline: &Timeline, group: &str, member: &str, read: &ClientOp) -> Option<Replacement> {
+fn removal_of(
+    timeline: &Timeline,
+    group: &str,
+    member: &str,
+    read: &ClientOp,
+) -> Option<Replacement> {
     let joins = || timeline.groups.of(group).iter().filter(|grant| grant.owner == member);
     if timeline
         .groups
@@ -120,12 +144,16 @@ fn removal_of(timeline: &Timeline, group: &str, member: &str, read: &ClientOp) -
         .groups
         .endings(group)
         .iter()
-        .filter(|end| end.member == Some(member) && end.acked.is_some_and(|acked| acked < read.invoked))
+        .filter(|end| {
+            end.member == Some(member) && end.acked.is_some_and(|acked| acked < read.invoked)
+        })
         .filter(|end| {
             joins().all(|grant| {
                 // A removal with a stale fencing token says nothing about the member's other joins.
                 let is_meant = !end.came_late || end.token() == Some(grant.token);
-                is_meant && grant.acked < end.span.from && (timeline.one_order() || grant.node == Some(end.node))
+                is_meant
+                    && grant.acked < end.span.from
+                    && (timeline.one_order() || grant.node == Some(end.node))
                     || grant.invoked > read.ended.unwrap_or(u64::MAX)
             })
         })

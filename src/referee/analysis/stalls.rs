@@ -30,7 +30,8 @@ impl Stalls {
     }
 
     pub fn touch(&self, span: Span) -> bool {
-        let mut near = self.since(span.from).iter().take_while(|stall| self.may_have_begun(stall, span.to));
+        let mut near =
+            self.since(span.from).iter().take_while(|stall| self.may_have_begun(stall, span.to));
         near.any(|stall| stall.touches(span))
     }
 
@@ -66,15 +67,21 @@ mod tests {
 
     #[test]
     fn a_bound_is_longer_by_the_stalls_within_it() {
-        let stalls = Stalls::new([(10, 20), (25, 30), (100, 200)].map(|(from, to)| Span { from, to }).to_vec());
+        let stalls = Stalls::new(
+            [(10, 20), (25, 30), (100, 200)].map(|(from, to)| Span { from, to }).to_vec(),
+        );
         assert_eq!([stalls.after(0, 10), stalls.after(0, 12), stalls.after(0, 16)], [10, 22, 31]);
         assert_eq!([stalls.after(15, 1), stalls.after(40, 10)], [21, 50]);
     }
 
     #[test]
     fn a_long_stall_is_found_behind_a_short_one_within_it() {
-        let stalls = Stalls::new([(50, 60), (10, 100)].map(|(from, to)| Span { from, to }).to_vec());
-        assert_eq!([5, 10, 100, 101].map(|time| stalls.touch(Span::at(time))), [false, true, true, false]);
+        let stalls =
+            Stalls::new([(50, 60), (10, 100)].map(|(from, to)| Span { from, to }).to_vec());
+        assert_eq!(
+            [5, 10, 100, 101].map(|time| stalls.touch(Span::at(time))),
+            [false, true, true, false]
+        );
         assert_eq!(stalls.after(0, 20), 110);
     }
 }

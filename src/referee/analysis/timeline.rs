@@ -10,7 +10,9 @@ use super::grants::{self, AckedGrant, GrantIndex};
 use super::ops::{self, ClientOp};
 use super::stalls::Stalls;
 use crate::run::finished::FinishedRun;
-use crate::run::history::{Conflict, EventKind, HistoryEvent, ObjectKey, Operation, Process, View, WhereisResult};
+use crate::run::history::{
+    Conflict, EventKind, HistoryEvent, ObjectKey, Operation, Process, View, WhereisResult,
+};
 use crate::run::leases::{self, LeaseHistories};
 
 /// Time after the latest possible end of a lease in which its grants may still be shown.
@@ -78,7 +80,8 @@ impl<'a> Timeline<'a> {
         let (views, reports) = observations(&run.events);
         let leases = leases::of(&run.events);
         let names = grants::collect(&ops, true, run.promises.one_order, &leases, faults.run_end());
-        let groups = grants::collect(&ops, false, run.promises.one_order, &leases, faults.run_end());
+        let groups =
+            grants::collect(&ops, false, run.promises.one_order, &leases, faults.run_end());
         let mut last_write = BTreeMap::new();
         for op in ops.iter().filter(|op| op.changes()) {
             let at = op.ended.unwrap_or(op.invoked);
@@ -99,7 +102,8 @@ impl<'a> Timeline<'a> {
             }
         }
         let records = reports.iter().flat_map(|report| report.records);
-        let losers = records.map(|record| (record.name.as_str(), record.loser.1.as_str())).collect();
+        let losers =
+            records.map(|record| (record.name.as_str(), record.loser.1.as_str())).collect();
         let core = faults.core(&run.header.nodes);
         let mut timeline = Self {
             run,
@@ -129,9 +133,14 @@ impl<'a> Timeline<'a> {
     pub fn expiries(&self) -> Vec<(ObjectKey<'a>, u64, u64)> {
         let names = self.names.all().map(|grant| (ObjectKey::Name(grant.key), grant.lease));
         let groups = self.groups.all().map(|grant| (ObjectKey::Group(grant.key), grant.lease));
-        let unanswered =
-            self.names.all_unanswered().map(|unanswered| (ObjectKey::Name(unanswered.key), unanswered.lease));
-        let joins = self.groups.all_unanswered().map(|unanswered| (ObjectKey::Group(unanswered.key), unanswered.lease));
+        let unanswered = self
+            .names
+            .all_unanswered()
+            .map(|unanswered| (ObjectKey::Name(unanswered.key), unanswered.lease));
+        let joins = self
+            .groups
+            .all_unanswered()
+            .map(|unanswered| (ObjectKey::Group(unanswered.key), unanswered.lease));
         let all = names.chain(groups).chain(unanswered).chain(joins);
         all.filter_map(|(key, lease)| {
             let lease = self.leases.get(lease?).filter(|lease| lease.may_end() < self.run_end())?;
@@ -170,10 +179,16 @@ impl<'a> Timeline<'a> {
         let Some(from) = self.final_from(ObjectKey::Name(name)) else { return Vec::new() };
         let mut last = Latest::default();
         for op in self.last_reads(ObjectKey::Name(name), from) {
-            if let (Operation::Whereis { result: Some(WhereisResult { owner, token }), .. }, Some(at)) =
-                (op.operation, op.acked())
+            if let (
+                Operation::Whereis { result: Some(WhereisResult { owner, token }), .. },
+                Some(at),
+            ) = (op.operation, op.acked())
             {
-                last.add(op.node, op.invoked, FinalOwner { owner: owner.as_deref(), token: token.as_deref(), at });
+                last.add(
+                    op.node,
+                    op.invoked,
+                    FinalOwner { owner: owner.as_deref(), token: token.as_deref(), at },
+                );
             }
         }
         for seen in self.views_from(from).filter(|seen| self.in_core(seen.node)) {
@@ -186,7 +201,11 @@ impl<'a> Timeline<'a> {
     }
 
     /// Returns the answered reads of the key at core nodes that began at `from` or later.
-    pub fn last_reads<'s>(&'s self, key: ObjectKey<'s>, from: u64) -> impl Iterator<Item = &'s ClientOp<'a>> {
+    pub fn last_reads<'s>(
+        &'s self,
+        key: ObjectKey<'s>,
+        from: u64,
+    ) -> impl Iterator<Item = &'s ClientOp<'a>> {
         let of_key = self.reads.get(&key).map_or(&[][..], Vec::as_slice);
         let begin = of_key.partition_point(|at| self.ops[*at].invoked < from);
         let ops = of_key[begin..].iter().map(|at| &self.ops[*at]);
@@ -196,7 +215,9 @@ impl<'a> Timeline<'a> {
     /// Returns the observations that began at `from` or later.
     pub fn views_from(&self, from: u64) -> impl Iterator<Item = &Observation<'a>> + Clone {
         // Observations are sorted by their ends, and none ended before it began.
-        self.views[self.views.partition_point(|seen| seen.at < from)..].iter().filter(move |seen| seen.from >= from)
+        self.views[self.views.partition_point(|seen| seen.at < from)..]
+            .iter()
+            .filter(move |seen| seen.from >= from)
     }
 
     /// Returns a range of `views` outside of which no observation has the name.
@@ -247,14 +268,20 @@ fn observations(events: &[HistoryEvent]) -> (Vec<Observation<'_>>, Vec<ConflictR
     let mut reports = Vec::new();
     for event in events {
         match (event.kind, &event.operation) {
-            (EventKind::Invoke, _) if event.process == Process::Observer => drop(begun.insert(event.index, event.time)),
+            (EventKind::Invoke, _) if event.process == Process::Observer => {
+                begun.insert(event.index, event.time);
+            }
             (EventKind::Ok, Operation::View(view)) => {
                 // Without its invocation, the view may be as old as the run.
                 let from = event.end_of.and_then(|index| begun.remove(&index)).unwrap_or(0);
                 seen.push(Observation { node: view.node, from, at: event.time, view });
             }
             (EventKind::Ok, Operation::Conflicts { records }) => {
-                reports.extend(event.node.map(|node| ConflictReport { node, at: event.time, records }));
+                reports.extend(event.node.map(|node| ConflictReport {
+                    node,
+                    at: event.time,
+                    records,
+                }));
             }
             _ => {}
         }
@@ -263,7 +290,9 @@ fn observations(events: &[HistoryEvent]) -> (Vec<Observation<'_>>, Vec<ConflictR
 }
 
 /// Returns the latest conflict records of every node.
-pub fn latest_records<'a>(reports: &[ConflictReport<'a>]) -> BTreeMap<NodeId, BTreeSet<&'a Conflict>> {
+pub fn latest_records<'a>(
+    reports: &[ConflictReport<'a>],
+) -> BTreeMap<NodeId, BTreeSet<&'a Conflict>> {
     let mut last = BTreeMap::new();
     for report in reports {
         last.insert(report.node, report.records.iter().collect());

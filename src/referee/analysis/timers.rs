@@ -25,7 +25,11 @@ pub struct LeaseTimers<'t> {
 }
 
 impl<'t> LeaseTimers<'t> {
-    pub fn of(timeline: &'t Timeline<'t>, propagation: &'t Propagation<'t>, lease: &UsedLease) -> Self {
+    pub fn of(
+        timeline: &'t Timeline<'t>,
+        propagation: &'t Propagation<'t>,
+        lease: &UsedLease,
+    ) -> Self {
         Self { timeline, propagation, ttl_ns: lease.history.ttl_ns, restarts: lease.restarts() }
     }
 
@@ -36,38 +40,67 @@ impl<'t> LeaseTimers<'t> {
 
     /// Returns whether certainly no timer counts at the node during the span. `view` is one of that
     /// node, and begins no later than the span. `except` is a call to leave out.
-    pub fn are_over(&self, node: NodeId, span: Span, view: Option<&DatedView>, except: Option<usize>) -> bool {
-        let view = view.filter(|view| !was_killed(self.timeline, node, Span { from: view.seen.from, to: span.to }));
-        let mut earlier = self.restarts.iter().filter(|other| other.span.from <= span.to && Some(other.call) != except);
-        earlier.all(|restart| self.knows_end(restart, node, span, view) || self.is_silent(restart, node, span))
+    pub fn are_over(
+        &self,
+        node: NodeId,
+        span: Span,
+        view: Option<&DatedView>,
+        except: Option<usize>,
+    ) -> bool {
+        let view = view.filter(|view| {
+            !was_killed(self.timeline, node, Span { from: view.seen.from, to: span.to })
+        });
+        let mut earlier = self
+            .restarts
+            .iter()
+            .filter(|other| other.span.from <= span.to && Some(other.call) != except);
+        earlier.all(|restart| {
+            self.knows_end(restart, node, span, view) || self.is_silent(restart, node, span)
+        })
     }
 
     /// Returns the time by which a call's timer is over for the nodes that hear of everything.
     fn end(&self, restart: &Restart) -> u64 {
         let stalls = &self.timeline.stalls;
-        self.stops(restart).fold(stalls.after(restart.span.to, self.ttl_ns + EXPIRY_DELAY_NS), |end, (fault, felt)| {
-            match (felt.from <= end, fault.kills()) {
+        self.stops(restart).fold(
+            stalls.after(restart.span.to, self.ttl_ns + EXPIRY_DELAY_NS),
+            |end, (fault, felt)| match (felt.from <= end, fault.kills()) {
                 (false, _) => end,
                 (true, false) => end.max(stalls.after(felt.to, EXPIRY_DELAY_NS)),
                 (true, true) => end.max(self.silent_from(killed_by(fault).unwrap_or(felt.to))),
-            }
-        })
+            },
+        )
     }
 
-    fn knows_end(&self, restart: &Restart, node: NodeId, span: Span, view: Option<&DatedView>) -> bool {
+    fn knows_end(
+        &self,
+        restart: &Restart,
+        node: NodeId,
+        span: Span,
+        view: Option<&DatedView>,
+    ) -> bool {
         let timeline = self.timeline;
         let end = self.end(restart);
-        let heard =
-            if restart.node == node { span.from } else { view.map_or(0, |view| view.includes_of(restart.node)) };
-        let spread = Span { from: span.from.saturating_sub(ns(timeline.run.bounds.confirmation)), to: span.to };
-        (heard > end && !was_killed(timeline, restart.node, Span { from: restart.span.from, to: span.to }))
+        let heard = if restart.node == node {
+            span.from
+        } else {
+            view.map_or(0, |view| view.includes_of(restart.node))
+        };
+        let spread = Span {
+            from: span.from.saturating_sub(ns(timeline.run.bounds.confirmation)),
+            to: span.to,
+        };
+        (heard > end
+            && !was_killed(timeline, restart.node, Span { from: restart.span.from, to: span.to }))
             || (spread.from > end && is_calm(timeline, spread))
     }
 
     /// Returns whether the timer's process has been dead, or cut off from the node, for too long.
     fn is_silent(&self, restart: &Restart, node: NodeId, span: Span) -> bool {
         let later_kills = self.stops(restart).filter(|(_, felt)| felt.from > restart.span.to);
-        let is_dead = later_kills.filter_map(|(fault, _)| killed_by(fault)).any(|at| self.silent_from(at) < span.from);
+        let is_dead = later_kills
+            .filter_map(|(fault, _)| killed_by(fault))
+            .any(|at| self.silent_from(at) < span.from);
         let cut = self.propagation.cut_during(restart.node, node, span);
         is_dead || cut.is_some_and(|cut| self.silent_from(cut.from) < span.from)
     }
@@ -78,7 +111,11 @@ impl<'t> LeaseTimers<'t> {
 
     /// Returns the faults that stopped the timer's node during the call or after it, in order.
     fn stops(&self, restart: &Restart) -> impl Iterator<Item = (&RecordedFault, Span)> {
-        let faults = self.timeline.faults.felt().filter(|fault| fault.stops() && fault.nodes.contains(&restart.node));
+        let faults = self
+            .timeline
+            .faults
+            .felt()
+            .filter(|fault| fault.stops() && fault.nodes.contains(&restart.node));
         let faults = faults.map(|fault| (fault, fault.felt(self.timeline.run_end())));
         faults.filter(|(_, felt)| felt.to >= restart.span.from)
     }

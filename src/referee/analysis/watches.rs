@@ -45,21 +45,29 @@ impl<'a> WatchedSlot<'a> {
     pub fn calls(&self, timeline: &Timeline, token: &str) -> Vec<usize> {
         let grants = self.grants(timeline);
         let made = grants.of(self.key).iter().filter(|grant| grant.token == token);
-        made.flat_map(|grant| grants.endings_of(grant).map(|end| end.call).chain([grant.op])).collect()
+        made.flat_map(|grant| grants.endings_of(grant).map(|end| end.call).chain([grant.op]))
+            .collect()
     }
 }
 
 pub fn watchers<'a>(timeline: &Timeline<'a>) -> Vec<WatcherLog<'a>> {
     let mut logs = BTreeMap::new();
     for recorded in &timeline.run.events {
-        let (Process::Watcher(id), Operation::Watched(event)) = (recorded.process, &recorded.operation) else {
+        let (Process::Watcher(id), Operation::Watched(event)) =
+            (recorded.process, &recorded.operation)
+        else {
             continue;
         };
-        let log = logs.entry(id).or_insert_with(|| WatcherLog { id, prefix: "", events: Vec::new() });
+        let log =
+            logs.entry(id).or_insert_with(|| WatcherLog { id, prefix: "", events: Vec::new() });
         if let WatcherEvent::Begun { prefix: Some(prefix), .. } = event {
             log.prefix = prefix.as_str();
         }
-        log.events.push(ReceivedEvent { at: recorded.time, node: recorded.node.unwrap_or_default(), event });
+        log.events.push(ReceivedEvent {
+            at: recorded.time,
+            node: recorded.node.unwrap_or_default(),
+            event,
+        });
     }
     logs.into_values().collect()
 }
@@ -81,9 +89,11 @@ impl WatcherLog<'_> {
         let acked = grants.of(&change.key).iter().filter(|grant| grant.token == change.token);
         let unanswered = grants.unanswered(&change.key).map(|asked| (asked.owner, asked.lease));
         // The record of a conflict does not name the loser's lease.
-        let has_lease = |lease| change.kind == ChangeKind::Conflict || lease == change.lease.as_deref();
+        let has_lease =
+            |lease| change.kind == ChangeKind::Conflict || lease == change.lease.as_deref();
         let mut asked = acked.map(|grant| (grant.owner, grant.lease)).chain(unanswered);
-        (!asked.any(|(owner, lease)| owner == change.owner && has_lease(lease))).then_some("no call made such a grant")
+        (!asked.any(|(owner, lease)| owner == change.owner && has_lease(lease)))
+            .then_some("no call made such a grant")
     }
 }
 

@@ -10,7 +10,9 @@ pub mod own;
 use quorate_check::jepsen::{
     self, CheckedHistory, FormatError, HistoryModel, InitialValue, JepsenError, JepsenHistory,
 };
-use quorate_check::models::{GroupCall, KeyedRegisterCall, NameCall, check_groups, check_names, check_registers};
+use quorate_check::models::{
+    GroupCall, KeyedRegisterCall, NameCall, check_groups, check_names, check_registers,
+};
 use quorate_check::{Budget, CheckResult, worst};
 
 /// Calls of a file.
@@ -30,7 +32,11 @@ pub enum History {
 ///
 /// `model` replaces the model that the operations' names suggest.
 pub fn read_history(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
-    if text.trim_start().strip_prefix('{').is_some_and(|rest| rest.trim_start().starts_with(['"', '}'])) {
+    if text
+        .trim_start()
+        .strip_prefix('{')
+        .is_some_and(|rest| rest.trim_start().starts_with(['"', '}']))
+    {
         return own::read(text, model);
     }
     match jepsen::read(text, model) {
@@ -47,7 +53,8 @@ impl History {
             History::Own { names, groups, registers } => {
                 names.retain(|call| call.name == key);
                 groups.retain(|call| call.group == key);
-                registers.retain(|call| call.key == key || call.key.strip_prefix("key ") == Some(key));
+                registers
+                    .retain(|call| call.key == key || call.key.strip_prefix("key ") == Some(key));
                 !names.is_empty() || !groups.is_empty() || !registers.is_empty()
             }
             History::Jepsen(history) => history.only(key),
@@ -74,7 +81,10 @@ impl History {
                     .chain(groups.iter().map(|named| named.call.complete))
                     .chain(registers.iter().map(|keyed| keyed.call.complete));
                 if completions.all(|complete| complete.is_none()) {
-                    return CheckResult::Unknown("no call was answered, so nothing was checked".to_owned()).into();
+                    return CheckResult::Unknown(
+                        "no call was answered, so nothing was checked".to_owned(),
+                    )
+                    .into();
                 }
                 let names = (!names.is_empty()).then(|| check_names(names, budget));
                 let groups = (!groups.is_empty()).then(|| check_groups(groups, budget));

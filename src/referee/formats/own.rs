@@ -10,14 +10,14 @@ use std::sync::Arc;
 use quorate_check::Call;
 use quorate_check::jepsen::{FormatError, HistoryModel};
 use quorate_check::models::{
-    GroupCall, GroupOp, GroupRet, KeyedRegisterCall, NameCall, NameOp, NameRet, RegisterOp, RegisterRet, TokenValue,
-    Value,
+    GroupCall, GroupOp, GroupRet, KeyedRegisterCall, NameCall, NameOp, NameRet, RegisterOp,
+    RegisterRet, TokenValue, Value,
 };
 
 use super::History;
 use crate::run::history::{
-    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process, RegisterResult,
-    WhereisResult,
+    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process,
+    RegisterResult, WhereisResult,
 };
 use crate::run::leases::{self, LeaseHistory};
 use crate::run::registers::{CasResult, ReadResult};
@@ -26,7 +26,8 @@ use crate::run::registers::{CasResult, ReadResult};
 pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
     let known = [HistoryModel::Names, HistoryModel::Groups, HistoryModel::CasRegister];
     if let Some(other) = model.filter(|model| !known.contains(model)) {
-        let message = format!("an ndjson history is about names, groups or cas-register, not {other}");
+        let message =
+            format!("an ndjson history is about names, groups or cas-register, not {other}");
         return Err(FormatError::new(1, message));
     }
     let [names, groups, registers] = known.map(|known| model.is_none_or(|model| model == known));
@@ -36,7 +37,8 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, F
             return Err(FormatError::at(text, at, "this is not UTF-8"));
         }
         calls(&events).map_err(|MisplacedEvent { index, message }| {
-            let line = text.lines().enumerate().filter(|(_, line)| line.contains("\"type\"")).nth(index);
+            let line =
+                text.lines().enumerate().filter(|(_, line)| line.contains("\"type\"")).nth(index);
             FormatError::new(line.map_or(1, |(line, _)| line + 1), message)
         })
     });
@@ -48,9 +50,10 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, F
         }),
         // Only the first line shows that the file is a history.
         Err(error) if error.line == 1 => Err(error),
-        Err(FormatError { line, message }) => {
-            Ok(History::Incomplete(FormatError::new(line, format!("{message}. Mend or remove this line"))))
-        }
+        Err(FormatError { line, message }) => Ok(History::Incomplete(FormatError::new(
+            line,
+            format!("{message}. Mend or remove this line"),
+        ))),
     }
 }
 
@@ -61,7 +64,10 @@ pub fn events(text: &str) -> Result<Vec<HistoryEvent>, FormatError> {
         if index == 0 && !line.contains("\"type\"") {
             let header: Header = serde_json::from_str(line).map_err(fail)?;
             if header.format != 1 {
-                return Err(FormatError::new(1, format!("this is format {}; 1 is known", header.format)));
+                return Err(FormatError::new(
+                    1,
+                    format!("this is format {}; 1 is known", header.format),
+                ));
             }
             continue;
         }
@@ -102,12 +108,18 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
         match event.kind {
             EventKind::Invoke => {
                 if under_way.insert(process, index).is_some() {
-                    return Err(misplaced(format!("process {process} invokes while a call of it is under way")));
+                    return Err(misplaced(format!(
+                        "process {process} invokes while a call of it is under way"
+                    )));
                 }
             }
             EventKind::Ok | EventKind::Fail | EventKind::Info => match under_way.remove(&process) {
                 Some(invoked) => completions[invoked] = Some(index),
-                None => return Err(misplaced(format!("process {process} is answered, but had invoked nothing"))),
+                None => {
+                    return Err(misplaced(format!(
+                        "process {process} is answered, but had invoked nothing"
+                    )));
+                }
             },
         }
     }
@@ -118,11 +130,12 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
             continue;
         }
         let completion = completions[index].map(|at| (at, &events[at]));
-        let (answered_at, answer) = match completion.map(|(at, event)| (at, event.kind, &event.operation)) {
-            Some((_, EventKind::Fail, _)) => continue,
-            Some((at, EventKind::Ok, operation)) => (Some(at as u64), Some(operation)),
-            Some((_, EventKind::Info | EventKind::Invoke, _)) | None => (None, None),
-        };
+        let (answered_at, answer) =
+            match completion.map(|(at, event)| (at, event.kind, &event.operation)) {
+                Some((_, EventKind::Fail, _)) => continue,
+                Some((at, EventKind::Ok, operation)) => (Some(at as u64), Some(operation)),
+                Some((_, EventKind::Info | EventKind::Invoke, _)) | None => (None, None),
+            };
         let misplaced = |message: &str| MisplacedEvent {
             index: completion.map_or(index, |(at, _)| at),
             message: message.to_owned(),
@@ -132,24 +145,43 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
         }
         if let Some((op, _)) = register_step(&event.operation) {
             let result = answer.map(|answer| match register_step(answer) {
-                Some((same, Some(result))) if same == op && answer.key() == event.operation.key() => Ok(result),
+                Some((same, Some(result)))
+                    if same == op && answer.key() == event.operation.key() =>
+                {
+                    Ok(result)
+                }
                 _ => Err(misplaced("the response does not belong to the request")),
             });
-            let call = Call { process, op, invoke: index as u64, complete: answered_at, result: result.transpose()? };
-            calls.registers.push(KeyedRegisterCall { key: event.operation.key().as_str().to_owned(), call });
+            let call = Call {
+                process,
+                op,
+                invoke: index as u64,
+                complete: answered_at,
+                result: result.transpose()?,
+            };
+            calls
+                .registers
+                .push(KeyedRegisterCall { key: event.operation.key().as_str().to_owned(), call });
             calls.register_events.push(index);
             continue;
         }
-        let result = answer
-            .map(|answer| ret(&event.operation, answer).ok_or_else(|| misplaced("the answer is not one to the call")));
+        let result = answer.map(|answer| {
+            ret(&event.operation, answer)
+                .ok_or_else(|| misplaced("the answer is not one to the call"))
+        });
         match (op(answer.unwrap_or(&event.operation)), result.transpose()?) {
             (Some(Op::Name(name, op)), result) => {
                 let result = result.map(|ret| match ret {
                     Ret::Name(ret) => Ok(ret),
                     Ret::Group(_) => Err(misplaced("a group's answer to a name's call")),
                 });
-                let call =
-                    Call { process, op, invoke: index as u64, complete: answered_at, result: result.transpose()? };
+                let call = Call {
+                    process,
+                    op,
+                    invoke: index as u64,
+                    complete: answered_at,
+                    result: result.transpose()?,
+                };
                 calls.names.push(NameCall { name, call });
                 calls.name_events.push(index);
             }
@@ -158,8 +190,13 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
                     Ret::Group(ret) => Ok(ret),
                     Ret::Name(_) => Err(misplaced("a name's answer to a group's call")),
                 });
-                let call =
-                    Call { process, op, invoke: index as u64, complete: answered_at, result: result.transpose()? };
+                let call = Call {
+                    process,
+                    op,
+                    invoke: index as u64,
+                    complete: answered_at,
+                    result: result.transpose()?,
+                };
                 calls.groups.push(GroupCall { group, call });
                 calls.group_events.push(index);
             }
@@ -180,7 +217,9 @@ fn register_step(operation: &Operation) -> Option<(RegisterOp, Option<RegisterRe
             });
             Some((RegisterOp::Read, value.map(RegisterRet::Read)))
         }
-        Operation::Write { value, .. } => Some((RegisterOp::Write(Value::Int(value)), Some(RegisterRet::Done))),
+        Operation::Write { value, .. } => {
+            Some((RegisterOp::Write(Value::Int(value)), Some(RegisterRet::Done)))
+        }
         Operation::Cas { from, to, result, .. } => {
             let result = result.map(|result| match result {
                 CasResult::Swapped => RegisterRet::Done,
@@ -193,7 +232,10 @@ fn register_step(operation: &Operation) -> Option<(RegisterOp, Option<RegisterRe
 }
 
 fn is_of_lease(operation: &Operation) -> bool {
-    matches!(operation, Operation::CreateLease { .. } | Operation::KeepAlive { .. } | Operation::Revoke { .. })
+    matches!(
+        operation,
+        Operation::CreateLease { .. } | Operation::KeepAlive { .. } | Operation::Revoke { .. }
+    )
 }
 
 /// Returns whether the call says nothing, because its lease had ended or a renewal got no answer.
@@ -202,7 +244,9 @@ fn says_nothing(asked: &Operation, answer: Option<&Operation>) -> bool {
         Some(Operation::Register { result, .. } | Operation::Renew { result, .. }) => {
             matches!(result, Some(RegisterResult::NoLease))
         }
-        Some(Operation::Join { result, .. }) => result.as_ref().is_some_and(|joined| joined.no_lease),
+        Some(Operation::Join { result, .. }) => {
+            result.as_ref().is_some_and(|joined| joined.no_lease)
+        }
         Some(_) => false,
         None => matches!(asked, Operation::Renew { .. }),
     }
@@ -232,16 +276,19 @@ fn op(operation: &Operation) -> Option<Op> {
         }
         // A failed renewal shows that the grant has ended.
         Operation::Renew { name, token: of, result, .. } => match result {
-            Some(RegisterResult::Stale) => Op::Name(name.clone(), NameOp::Unregister { token: TokenValue::parse(of) }),
+            Some(RegisterResult::Stale) => {
+                Op::Name(name.clone(), NameOp::Unregister { token: TokenValue::parse(of) })
+            }
             _ => Op::Name(name.clone(), NameOp::Whereis),
         },
         Operation::Whereis { name, .. } => Op::Name(name.clone(), NameOp::Whereis),
         Operation::Join { group, member, .. } => {
             Op::Group(group.clone(), GroupOp::Join { member: Arc::from(&**member) })
         }
-        Operation::Leave { group, member, token: of, .. } => {
-            Op::Group(group.clone(), GroupOp::Leave { member: Arc::from(&**member), token: token(of) })
-        }
+        Operation::Leave { group, member, token: of, .. } => Op::Group(
+            group.clone(),
+            GroupOp::Leave { member: Arc::from(&**member), token: token(of) },
+        ),
         Operation::Members { group, .. } => Op::Group(group.clone(), GroupOp::Members),
         Operation::Read { .. }
         | Operation::Write { .. }
@@ -263,42 +310,41 @@ fn op(operation: &Operation) -> Option<Op> {
 /// Returns the result of a call, or none if the answer belongs to another call.
 fn ret(asked: &Operation, answer: &Operation) -> Option<Ret> {
     Some(match (asked, answer) {
-        (Operation::Register { name, .. }, Operation::Register { name: same, result: Some(result), .. })
-            if name == same =>
-        {
-            Ret::Name(match result {
-                RegisterResult::Granted { token } => NameRet::Granted { token: TokenValue::parse(token) },
-                RegisterResult::Held { token } => NameRet::Held { token: TokenValue::parse(token) },
-                RegisterResult::Taken { owner, token } => {
-                    NameRet::Taken { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
-                }
-                RegisterResult::Stale | RegisterResult::NoLease => return None,
-            })
-        }
-        (Operation::Renew { name, .. }, Operation::Renew { name: same, owner, result: Some(result), .. })
-            if name == same =>
-        {
-            Ret::Name(match result {
-                RegisterResult::Granted { token } | RegisterResult::Held { token } => {
-                    NameRet::Found { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
-                }
-                RegisterResult::Taken { owner, token } => {
-                    NameRet::Found { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
-                }
-                RegisterResult::Stale => NameRet::EndedBefore,
-                RegisterResult::NoLease => return None,
-            })
-        }
-        (Operation::Unregister { name, .. }, Operation::Unregister { name: same, result: Some(result), .. })
-            if name == same =>
-        {
-            Ret::Name(match result {
-                EndResult::Now => NameRet::EndedNow,
-                EndResult::Before => NameRet::EndedBefore,
-                EndResult::Absent => NameRet::Nobody,
-                EndResult::Never => NameRet::NeverIssued,
-            })
-        }
+        (
+            Operation::Register { name, .. },
+            Operation::Register { name: same, result: Some(result), .. },
+        ) if name == same => Ret::Name(match result {
+            RegisterResult::Granted { token } => {
+                NameRet::Granted { token: TokenValue::parse(token) }
+            }
+            RegisterResult::Held { token } => NameRet::Held { token: TokenValue::parse(token) },
+            RegisterResult::Taken { owner, token } => {
+                NameRet::Taken { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
+            }
+            RegisterResult::Stale | RegisterResult::NoLease => return None,
+        }),
+        (
+            Operation::Renew { name, .. },
+            Operation::Renew { name: same, owner, result: Some(result), .. },
+        ) if name == same => Ret::Name(match result {
+            RegisterResult::Granted { token } | RegisterResult::Held { token } => {
+                NameRet::Found { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
+            }
+            RegisterResult::Taken { owner, token } => {
+                NameRet::Found { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
+            }
+            RegisterResult::Stale => NameRet::EndedBefore,
+            RegisterResult::NoLease => return None,
+        }),
+        (
+            Operation::Unregister { name, .. },
+            Operation::Unregister { name: same, result: Some(result), .. },
+        ) if name == same => Ret::Name(match result {
+            EndResult::Now => NameRet::EndedNow,
+            EndResult::Before => NameRet::EndedBefore,
+            EndResult::Absent => NameRet::Nobody,
+            EndResult::Never => NameRet::NeverIssued,
+        }),
         (
             Operation::Whereis { name, .. },
             Operation::Whereis { name: same, result: Some(WhereisResult { owner, token: shown }) },
@@ -308,24 +354,30 @@ fn ret(asked: &Operation, answer: &Operation) -> Option<Ret> {
         }),
         (
             Operation::Join { group, .. },
-            Operation::Join { group: same, result: Some(JoinResult { token, new, no_lease: false, .. }), .. },
+            Operation::Join {
+                group: same,
+                result: Some(JoinResult { token, new, no_lease: false, .. }),
+                ..
+            },
         ) if group == same => {
             let token = TokenValue::parse(token);
             Ret::Group(if *new { GroupRet::Joined { token } } else { GroupRet::Held { token } })
         }
-        (Operation::Leave { group, .. }, Operation::Leave { group: same, result: Some(result), .. })
-            if group == same =>
-        {
-            Ret::Group(match result {
-                EndResult::Now => GroupRet::EndedNow,
-                EndResult::Before => GroupRet::EndedBefore,
-                EndResult::Absent => GroupRet::Absent,
-                EndResult::Never => GroupRet::NeverIssued,
-            })
-        }
+        (
+            Operation::Leave { group, .. },
+            Operation::Leave { group: same, result: Some(result), .. },
+        ) if group == same => Ret::Group(match result {
+            EndResult::Now => GroupRet::EndedNow,
+            EndResult::Before => GroupRet::EndedBefore,
+            EndResult::Absent => GroupRet::Absent,
+            EndResult::Never => GroupRet::NeverIssued,
+        }),
         (
             Operation::Members { group, .. },
-            Operation::Members { group: same, result: Some(MembersResult { members, revision, .. }) },
+            Operation::Members {
+                group: same,
+                result: Some(MembersResult { members, revision, .. }),
+            },
         ) if group == same => {
             let members = members.iter().map(|member| Arc::from(&**member)).collect();
             Ret::Group(GroupRet::Members { members, revision: *revision })
@@ -353,8 +405,11 @@ struct Bound<'a> {
 /// The workload uses an owner for one lease only, so the owner identifies the grants that end.
 fn add_lease_ends(events: &[HistoryEvent], calls: &mut ClientCalls) {
     let leases = leases::of(events);
-    let bound =
-        events.iter().filter(|event| event.kind == EventKind::Invoke).filter_map(bound_by).collect::<BTreeSet<_>>();
+    let bound = events
+        .iter()
+        .filter(|event| event.kind == EventKind::Invoke)
+        .filter_map(bound_by)
+        .collect::<BTreeSet<_>>();
     for (nth, Bound { lease, is_name, key, owner }) in bound.into_iter().enumerate() {
         let Some(lease) = leases.get(lease) else { continue };
         let Some(end) = end_of(events, lease) else { continue };
@@ -407,7 +462,11 @@ fn end_of(events: &[HistoryEvent], lease: &LeaseHistory) -> Option<LeaseEnd> {
     let by_revocation = lease.revoked.and_then(|revoked| Some((revoked.acked?.0, revoked.at)));
     let by_keep_alive = lease.reported_ended.map(|end| (end.at, end.invoked_at));
     // An end that was reported before the lease was due must not be explained.
-    let shown = [by_revocation, by_keep_alive].into_iter().flatten().filter(|(at, _)| *at as u64 > invoke).min();
+    let shown = [by_revocation, by_keep_alive]
+        .into_iter()
+        .flatten()
+        .filter(|(at, _)| *at as u64 > invoke)
+        .min();
     Some(LeaseEnd {
         invoke,
         complete: shown.map(|(at, _)| at as u64),

@@ -13,9 +13,9 @@ use crate::analysis::words::{plural, seconds};
 pub const PROMISE: Promise = Promise {
     id: "agreement",
     title: "All servers agree after the heal",
-    rule: "Two servers never show different things of a name or a member for longer than news takes: a second, five \
-           seconds with consensus, and until five seconds after a fault, unless the system has its own time to \
-           agree. Stalls of the machine do not count.",
+    rule: "Two servers never show different things of a name or a member for longer than news \
+        takes: a second, five seconds with consensus, and until five seconds after a fault, unless \
+        the system has its own time to agree. Stalls of the machine do not count.",
     case: ("name or member", "names and members"),
     applies: |run| run.abilities.views,
     promised: |promises| promises.converges,
@@ -32,23 +32,31 @@ fn judge(timeline: &Timeline) -> Judgement {
             judgement.add(Some(violation));
             continue;
         }
-        let is_used = !entry.grants.is_empty() || entry.sightings.iter().any(|seen| seen.shown != Shown::Nobody);
-        let Some(last) = last_views(timeline, &sightings, entry).filter(|last| last.len() > 1 && is_used) else {
+        let is_used = !entry.grants.is_empty()
+            || entry.sightings.iter().any(|seen| seen.shown != Shown::Nobody);
+        let Some(last) =
+            last_views(timeline, &sightings, entry).filter(|last| last.len() > 1 && is_used)
+        else {
             continue;
         };
         match last.iter().all(|seen| seen.shown == last[0].shown) {
             true => judgement.add(None),
             // Nobody waits for the end of a lease, so it may fall between the last views.
-            false if entry.grants.iter().any(|grant| grant.lease.is_some()) && agreed_before(&last) => {}
+            false
+                if entry.grants.iter().any(|grant| grant.lease.is_some())
+                    && agreed_before(&last) => {}
             false => drop(undecided.insert(entry.key)),
         }
     }
     judgement.doubt = match undecided.first() {
         Some(key) => {
             let keys = plural(undecided.len(), "key");
-            Some(format!("the run ended before the bound while the servers differed on {keys}, such as {key}"))
+            Some(format!(
+                "the run ended before the bound while the servers differed on {keys}, such as {key}"
+            ))
         }
-        None => (judgement.cases == 0).then(|| "not all servers were observed after the last heal".to_owned()),
+        None => (judgement.cases == 0)
+            .then(|| "not all servers were observed after the last heal".to_owned()),
     };
     judgement
 }
@@ -59,35 +67,52 @@ fn agreed_before(last: &[&Sighting]) -> bool {
 }
 
 /// Finds two series of views that differ for too long.
-fn first_difference(timeline: &Timeline, propagation: &Propagation, entry: &EntryHistory) -> Option<Violation> {
-    let steady = entry.sightings.iter().filter(|seen| seen.viewpoint.is_some() && seen.looks().len() > 1);
+fn first_difference(
+    timeline: &Timeline,
+    propagation: &Propagation,
+    entry: &EntryHistory,
+) -> Option<Violation> {
+    let steady =
+        entry.sightings.iter().filter(|seen| seen.viewpoint.is_some() && seen.looks().len() > 1);
     let steady: Vec<&Sighting> =
         steady.filter(|seen| propagation.settled(seen.first().to) < seen.last().from).collect();
     // Between two views a call may have changed the entry, and the next one changed it back.
-    let calls = entry.grants.iter().map(|grant| grant.call).chain(entry.ends.iter().map(|end| end.call));
+    let calls =
+        entry.grants.iter().map(|grant| grant.call).chain(entry.ends.iter().map(|end| end.call));
     let mut changes: Vec<u64> =
         calls.map(|call| timeline.ops[call].ended.unwrap_or(timeline.ops[call].invoked)).collect();
     changes.sort_unstable();
-    let pairs =
-        steady.iter().enumerate().flat_map(|(at, one)| steady[at + 1..].iter().map(move |other| (*one, *other)));
-    let differences = pairs.filter(|(one, other)| one.shown != other.shown).filter_map(|(one, other)| {
-        let both = Span { from: one.first().to.max(other.first().to), to: one.last().from.min(other.last().from) };
-        let starts = [both.from].into_iter().chain(changes.iter().copied().filter(|at| both.touches(Span::at(*at))));
-        let late = starts.filter_map(|from| {
-            let due = propagation.settled(from);
-            let looks = [one.after(due)?, other.after(due)?];
-            let span = Span { from, to: looks[0].to.max(looks[1].to) };
-            let is_changed = changes.iter().any(|at| from < *at && *at <= span.to);
-            (!is_changed && propagation.is_calm(Span { from: due + 1, to: span.to }, &[one.node, other.node]))
+    let pairs = steady
+        .iter()
+        .enumerate()
+        .flat_map(|(at, one)| steady[at + 1..].iter().map(move |other| (*one, *other)));
+    let differences =
+        pairs.filter(|(one, other)| one.shown != other.shown).filter_map(|(one, other)| {
+            let both = Span {
+                from: one.first().to.max(other.first().to),
+                to: one.last().from.min(other.last().from),
+            };
+            let starts = [both.from]
+                .into_iter()
+                .chain(changes.iter().copied().filter(|at| both.touches(Span::at(*at))));
+            let late = starts.filter_map(|from| {
+                let due = propagation.settled(from);
+                let looks = [one.after(due)?, other.after(due)?];
+                let span = Span { from, to: looks[0].to.max(looks[1].to) };
+                let is_changed = changes.iter().any(|at| from < *at && *at <= span.to);
+                (!is_changed
+                    && propagation
+                        .is_calm(Span { from: due + 1, to: span.to }, &[one.node, other.node]))
                 .then_some((span, one, other, looks))
+            });
+            late.min_by_key(|(span, ..)| span.to)
         });
-        late.min_by_key(|(span, ..)| span.to)
-    });
     let (span, one, other, looks) = differences.min_by_key(|(span, ..)| span.to)?;
     let one = entry.report(timeline, one, looks[0]);
     let other = entry.report(timeline, other, looks[1]);
     let text = format!("{one} and {other}; they had differed so since {}", seconds(span.from));
-    let grants = entry.grants.iter().filter(|grant| grant.span.from <= span.from).map(|grant| grant.call);
+    let grants =
+        entry.grants.iter().filter(|grant| grant.span.from <= span.from).map(|grant| grant.call);
     let ends = entry.ends.iter().filter(|end| end.span.from <= span.from).map(|end| end.call);
     Some(Violation::new(entry.key, text, span, grants.max().into_iter().chain(ends.max())))
 }
@@ -120,42 +145,59 @@ pub mod tests {
             watch_longer(real, edit);
             set_member(edit, &grant, true, &[1], Span { from: grant.acked, to: u64::MAX })
         }),
-        Mutation::convicted("ap", "without any fault, one server lacks a name for three seconds", |real, edit| {
-            let grant = stays(real, edit)?;
-            watch_longer(real, edit);
-            edit.remove(|event| matches!(event.operation, Operation::Fault(_)));
-            hide_name(
-                edit,
-                grant.key,
-                &[1],
-                Span { from: real.run_end() + 7 * SECOND, to: real.run_end() + 10 * SECOND },
-            )
-        }),
-        Mutation::harmless("cp,ap", "one server lacks a name for two seconds after a heal", |real, edit| {
-            let grant = stays(real, edit)?;
-            let healed = real.faults.last_heal()?;
-            watch_longer(real, edit);
-            hide_name(edit, grant.key, &[1], Span { from: healed, to: healed + 2 * SECOND });
-            Some(grant.key.into())
-        }),
-        Mutation::harmless("cp,ap", "one server lacks a name while the machine stalls", |real, edit| {
-            let grant = stays(real, edit)?;
-            let end = real.run_end();
-            watch_longer(real, edit);
-            edit.stall(Span { from: end + SECOND, to: end + 9 * SECOND });
-            hide_name(edit, grant.key, &[1], Span { from: end, to: end + 9 * SECOND })
-        }),
+        Mutation::convicted(
+            "ap",
+            "without any fault, one server lacks a name for three seconds",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                watch_longer(real, edit);
+                edit.remove(|event| matches!(event.operation, Operation::Fault(_)));
+                hide_name(
+                    edit,
+                    grant.key,
+                    &[1],
+                    Span { from: real.run_end() + 7 * SECOND, to: real.run_end() + 10 * SECOND },
+                )
+            },
+        ),
+        Mutation::harmless(
+            "cp,ap",
+            "one server lacks a name for two seconds after a heal",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                let healed = real.faults.last_heal()?;
+                watch_longer(real, edit);
+                hide_name(edit, grant.key, &[1], Span { from: healed, to: healed + 2 * SECOND });
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::harmless(
+            "cp,ap",
+            "one server lacks a name while the machine stalls",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                let end = real.run_end();
+                watch_longer(real, edit);
+                edit.stall(Span { from: end + SECOND, to: end + 9 * SECOND });
+                hide_name(edit, grant.key, &[1], Span { from: end, to: end + 9 * SECOND })
+            },
+        ),
         Mutation::unknown("cp,ap", "the servers differ in their last views only", |real, edit| {
             let grant = stays(real, edit)?;
             let last = real.views.last()?;
             hide_name(edit, grant.key, &[last.node], Span::at(last.at))
         }),
-        Mutation::unknown("cp,ap", "one server is not observed after the last heal", |real, edit| {
-            let healed = real.faults.last_heal()?;
-            edit.remove(|event| {
-                event.time > healed && matches!(&event.operation, Operation::View(view) if view.node == 1)
-            });
-            Some(String::new())
-        }),
+        Mutation::unknown(
+            "cp,ap",
+            "one server is not observed after the last heal",
+            |real, edit| {
+                let healed = real.faults.last_heal()?;
+                edit.remove(|event| {
+                    event.time > healed
+                        && matches!(&event.operation, Operation::View(view) if view.node == 1)
+                });
+                Some(String::new())
+            },
+        ),
     ];
 }

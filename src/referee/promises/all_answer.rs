@@ -10,7 +10,8 @@ use crate::run::history::Side;
 pub const PROMISE: Promise = Promise {
     id: "all-answer",
     title: "Every server that is up answers",
-    rule: "Every call to a server that is neither killed nor paused gets a result by its deadline. “Taken” and “not found” are results.",
+    rule: "Every call to a server that is neither killed nor paused gets a result by its deadline. \
+        “Taken” and “not found” are results.",
     case: ("call", "calls"),
     applies: |_| true,
     promised: |promises| promises.available,
@@ -21,7 +22,9 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut judgement = Judgement::default();
     let mut in_faults = 0;
     let mut stalled = 0;
-    for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| availability::counts(timeline, op)) {
+    for (call, op) in
+        timeline.ops.iter().enumerate().filter(|(_, op)| availability::counts(timeline, op))
+    {
         // A call that is open at the end of a history may not have reached its deadline.
         if op.ended.is_none() {
             continue;
@@ -33,14 +36,20 @@ fn judge(timeline: &Timeline) -> Judgement {
         in_faults += usize::from(op.side.is_some_and(|side| side != Side::Whole));
         judgement.add((op.outcome != OpOutcome::Ok).then(|| {
             let why = op.error.map(|why| format!(" ({why})")).unwrap_or_default();
-            let text = format!("{} gave no result at {}: {}{why}", op.server(), seconds(op.invoked), op.describe());
+            let text = format!(
+                "{} gave no result at {}: {}{why}",
+                op.server(),
+                seconds(op.invoked),
+                op.describe()
+            );
             Violation::of_call(timeline, call, text, [])
         }));
     }
     if in_faults == 0 && timeline.faults.leave_somebody(timeline.run.header.nodes.len()) {
         judgement.doubt = Some("no call was made during a fault".to_owned());
     }
-    judgement.note = (stalled > 0).then(|| format!("left out: {} while the machine stalled", plural(stalled, "call")));
+    judgement.note = (stalled > 0)
+        .then(|| format!("left out: {} while the machine stalled", plural(stalled, "call")));
     judgement
 }
 
@@ -52,9 +61,16 @@ pub mod tests {
     use crate::run::history::{ANSWER_DROPPED, EventKind, Side};
 
     /// Takes the result of a call on that side away, at a time when the machine ran.
-    fn unanswer<'t>(real: &'t Timeline, edit: &mut Edit, side: Side, kind: EventKind) -> Option<&'t ClientOp<'t>> {
+    fn unanswer<'t>(
+        real: &'t Timeline,
+        edit: &mut Edit,
+        side: Side,
+        kind: EventKind,
+    ) -> Option<&'t ClientOp<'t>> {
         let calm = |op: &&ClientOp| real.faults.steady(op.span()) && !real.stalls.touch(op.span());
-        let op = edit.pick(real.ops.iter().filter(|op| op.side == Some(side) && op.acked().is_some()).filter(calm))?;
+        let op = edit.pick(
+            real.ops.iter().filter(|op| op.side == Some(side) && op.acked().is_some()).filter(calm),
+        )?;
         edit.unanswer(op, kind);
         Some(op)
     }

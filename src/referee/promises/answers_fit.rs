@@ -10,8 +10,8 @@ use crate::run::history::{MISFIT, Process};
 pub const PROMISE: Promise = Promise {
     id: "answers-fit",
     title: "Every answer fits its call",
-    rule: "An answer can be read, is one that the API allows for the call, and is about the name, owner, group, member \
-           or lease that the call named.",
+    rule: "An answer can be read, is one that the API allows for the call, and is about the name, \
+        owner, group, member or lease that the call named.",
     case: ("answer", "answers"),
     // The referee does not know every answer that other systems may give.
     applies: |run| run.decides,
@@ -49,7 +49,10 @@ pub mod tests {
     use crate::run::history::{EventKind, Operation};
 
     fn fail_read(timeline: &Timeline, edit: &mut Edit, error: &str) -> Option<String> {
-        let reads = timeline.ops.iter().filter(|op| matches!(op.operation, Operation::Whereis { result: Some(_), .. }));
+        let reads = timeline
+            .ops
+            .iter()
+            .filter(|op| matches!(op.operation, Operation::Whereis { result: Some(_), .. }));
         let op = edit.pick(reads)?;
         edit.unanswer(op, EventKind::Fail);
         edit.answer(op).error = Some(error.to_owned());
@@ -62,7 +65,8 @@ pub mod tests {
         }),
         Mutation::convicted("cp,ap", "a list has a name twice", |_, edit| {
             let is_view = |at: &usize| {
-                edit.events[*at].kind == EventKind::Ok && matches!(edit.events[*at].operation, Operation::View(_))
+                edit.events[*at].kind == EventKind::Ok
+                    && matches!(edit.events[*at].operation, Operation::View(_))
             };
             let views: Vec<usize> = (0..edit.events.len()).filter(is_view).collect();
             let at = edit.pick(views)?;
@@ -70,6 +74,8 @@ pub mod tests {
             edit.events[at].error = Some(format!("{MISFIT}: twice"));
             Some(String::new())
         }),
-        Mutation::harmless("cp,ap", "a read times out", |timeline, edit| fail_read(timeline, edit, "timed out")),
+        Mutation::harmless("cp,ap", "a read times out", |timeline, edit| {
+            fail_read(timeline, edit, "timed out")
+        }),
     ];
 }

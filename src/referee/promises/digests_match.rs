@@ -15,7 +15,9 @@ use crate::run::history::{KeepAliveResult, Operation};
 pub const PROMISE: Promise = Promise {
     id: "digests-match",
     title: "A keep-alive says what its lease holds",
-    rule: "The digest in the answer to a keep-alive is that of the tokens which the lease holds: none that has ended, and all others. Without consensus these are the entries that the server shows just before and after.",
+    rule: "The digest in the answer to a keep-alive is that of the tokens which the lease holds: \
+        none that has ended, and all others. Without consensus these are the entries that the \
+        server shows just before and after.",
     case: ("keep-alive", "keep-alives"),
     applies: |run| run.abilities.leases && run.abilities.tokens,
     promised: |_| true,
@@ -33,16 +35,25 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut after_loss = 0;
     let mut open = 0;
     for lease in leased::all(timeline).values() {
-        for (call, op) in lease.calls.iter().filter(|(_, op)| !lease.may_be_revoked(op.span().to, None)) {
-            let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { digest: Some(digest), .. }), .. } =
-                op.operation
+        for (call, op) in
+            lease.calls.iter().filter(|(_, op)| !lease.may_be_revoked(op.span().to, None))
+        {
+            let Operation::KeepAlive {
+                result: Some(KeepAliveResult::Alive { digest: Some(digest), .. }),
+                ..
+            } = op.operation
             else {
                 continue;
             };
             let asked = lease.grants.iter().filter(|leased| leased.grant.invoked < op.span().to);
-            let states: Vec<_> = asked.map(|leased| (leased, is_held(timeline, &horizons, leased, op))).collect();
-            let tokens =
-                |state| states.iter().filter(move |(_, is)| *is == state).map(|(leased, _)| leased.grant.token);
+            let states: Vec<_> =
+                asked.map(|leased| (leased, is_held(timeline, &horizons, leased, op))).collect();
+            let tokens = |state| {
+                states
+                    .iter()
+                    .filter(move |(_, is)| *is == state)
+                    .map(|(leased, _)| leased.grant.token)
+            };
             let doubtful: Vec<&str> = tokens(None).collect();
             if has_unknown_token(lease, op) || doubtful.len() > DOUBTFUL_MAX {
                 open += 1;
@@ -51,8 +62,11 @@ fn judge(timeline: &Timeline) -> Judgement {
             // Returns whether the digest is right, if that token is counted the other way round.
             let fits = |wrong: Option<&str>| {
                 (0..1 << doubtful.len()).any(|choice: u32| {
-                    let chosen = doubtful.iter().enumerate().filter(|(at, _)| (choice >> at) & 1 == 1);
-                    let mut made = TokenDigest::from_iter(tokens(Some(true)).chain(chosen.map(|(_, token)| *token)));
+                    let chosen =
+                        doubtful.iter().enumerate().filter(|(at, _)| (choice >> at) & 1 == 1);
+                    let mut made = TokenDigest::from_iter(
+                        tokens(Some(true)).chain(chosen.map(|(_, token)| *token)),
+                    );
                     wrong.into_iter().for_each(|token| made.toggle(token));
                     made.to_string() == *digest
                 })
@@ -62,7 +76,8 @@ fn judge(timeline: &Timeline) -> Judgement {
                     true => judgement.add(None),
                     false => open += 1,
                 }
-                after_loss += usize::from(doubtful.is_empty() && tokens(Some(false)).next().is_some());
+                after_loss +=
+                    usize::from(doubtful.is_empty() && tokens(Some(false)).next().is_some());
                 continue;
             }
             let wrong = states.iter().find(|(leased, _)| fits(Some(leased.grant.token)));
@@ -71,19 +86,27 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     judgement.doubt = (judgement.cases + open == 0).then(|| "no answer had a digest".to_owned());
     let left_out = plural(open, "keep-alive");
-    judgement.note = Some(format!("{after_loss} came after a loss; left out: {left_out} while an entry was in doubt"));
+    judgement.note = Some(format!(
+        "{after_loss} came after a loss; left out: {left_out} while an entry was in doubt"
+    ));
     judgement
 }
 
 /// Returns whether a call without an answer may have bound a grant to the lease.
 fn has_unknown_token(lease: &UsedLease, keep_alive: &ClientOp) -> bool {
-    let binds = |op: &ClientOp| matches!(op.operation, Operation::Register { .. } | Operation::Join { .. });
+    let binds =
+        |op: &ClientOp| matches!(op.operation, Operation::Register { .. } | Operation::Join { .. });
     let mut earlier = lease.calls.iter().filter(|(_, op)| op.invoked < keep_alive.span().to);
     earlier.any(|(_, op)| binds(op) && op.possible() && op.acked().is_none())
 }
 
 /// Returns whether the lease held the grant at the keep-alive's node. None: that is not certain.
-fn is_held(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant, keep_alive: &ClientOp) -> Option<bool> {
+fn is_held(
+    timeline: &Timeline,
+    horizons: &Horizons,
+    leased: &LeasedGrant,
+    keep_alive: &ClientOp,
+) -> Option<bool> {
     let grant = leased.grant;
     let span = keep_alive.span();
     let node = keep_alive.node?;
@@ -105,15 +128,21 @@ fn is_held(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant, keep_
     let before = before.seen;
     let after = after.seen;
     let both = Span { from: before.from, to: after.at };
-    let is_steady = both.len() < VIEWS_APART_NS && both.to < leased.given_up && !was_killed(timeline, node, both);
-    let has_older_rival = || grants.of(grant.key).iter().any(|it| it.owner != grant.owner && it.invoked < grant.acked);
+    let is_steady = both.len() < VIEWS_APART_NS
+        && both.to < leased.given_up
+        && !was_killed(timeline, node, both);
+    let has_older_rival = || {
+        grants.of(grant.key).iter().any(|it| it.owner != grant.owner && it.invoked < grant.acked)
+    };
     match (leased.is_in(before.view), leased.is_in(after.view)) {
         _ if !is_steady || !leased.is_distinct => None,
         // After a heal, an older grant of the name may arrive and end between the two views.
         (true, true) if !leased.of_group && has_older_rival() && !is_calm(timeline, both) => None,
         (true, true) => Some(true),
         // Elsewhere the grant can have come and gone between the views.
-        (false, false) if grant.node == Some(node) && grant.acked < both.from && !leased.of_group => {
+        (false, false)
+            if grant.node == Some(node) && grant.acked < both.from && !leased.of_group =>
+        {
             let lease = timeline.leases.get(grant.lease?)?;
             lease.revoked.is_none_or(|revoked| both.to < revoked.invoked).then_some(false)
         }
@@ -131,12 +160,23 @@ fn violation(
     let op = &timeline.ops[call];
     let id = lease.id;
     let (key, what) = match wrong {
-        Some((leased, Some(true))) => (leased.grant.key, format!("lacks token {}, which it held", leased.grant.token)),
-        Some((leased, _)) => (leased.grant.key, format!("has token {}, which it had lost", leased.grant.token)),
+        Some((leased, Some(true))) => {
+            (leased.grant.key, format!("lacks token {}, which it held", leased.grant.token))
+        }
+        Some((leased, _)) => {
+            (leased.grant.key, format!("has token {}, which it had lost", leased.grant.token))
+        }
         None => (id, "is not that of the tokens which it held".to_owned()),
     };
-    let text = format!("the digest that {} gave lease {id} at {} {what}", op.server(), seconds(op.span().to));
-    let concerned = lease.grants.iter().filter(|leased| leased.grant.key == key && leased.grant.invoked < op.invoked);
+    let text = format!(
+        "the digest that {} gave lease {id} at {} {what}",
+        op.server(),
+        seconds(op.span().to)
+    );
+    let concerned = lease
+        .grants
+        .iter()
+        .filter(|leased| leased.grant.key == key && leased.grant.invoked < op.invoked);
     let calls = concerned.flat_map(|leased| {
         let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
         let ends = grants.endings_of(leased.grant).filter(|end| end.span.from < op.invoked);
@@ -157,20 +197,26 @@ pub mod tests {
     use crate::run::history::{EventKind, KeepAliveResult, Operation};
 
     fn is_alive(op: &ClientOp) -> bool {
-        matches!(op.operation, Operation::KeepAlive { result: Some(KeepAliveResult::Alive { .. }), .. })
+        matches!(
+            op.operation,
+            Operation::KeepAlive { result: Some(KeepAliveResult::Alive { .. }), .. }
+        )
     }
 
     /// Returns the answered keep-alives of a lease whose other calls all have answers.
     fn keep_alives<'a>(real: &'a Timeline, lease: Option<&'a str>) -> Vec<&'a ClientOp<'a>> {
-        let calls = || real.ops.iter().filter(|op| lease.is_some() && op.operation.lease() == lease);
+        let calls =
+            || real.ops.iter().filter(|op| lease.is_some() && op.operation.lease() == lease);
         let is_answered = calls().all(|op| op.acked().is_some());
         calls().filter(|op| is_answered && is_alive(op)).collect()
     }
 
     /// Adds a token to the digest of a keep-alive, or takes it out.
     fn toggle(edit: &mut Edit, op: &ClientOp, token: &str) -> Option<()> {
-        let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { digest: Some(text), .. }), .. } =
-            &mut edit.answer(op).operation
+        let Operation::KeepAlive {
+            result: Some(KeepAliveResult::Alive { digest: Some(text), .. }),
+            ..
+        } = &mut edit.answer(op).operation
         else {
             return None;
         };
@@ -181,11 +227,18 @@ pub mod tests {
     }
 
     /// Chooses a grant that was ended by force, with the call and the next keep-alive at its node.
-    fn forced<'a>(real: &'a Timeline, edit: &mut Edit) -> Option<(&'a AckedGrant<'a>, usize, &'a ClientOp<'a>)> {
+    fn forced<'a>(
+        real: &'a Timeline,
+        edit: &mut Edit,
+    ) -> Option<(&'a AckedGrant<'a>, usize, &'a ClientOp<'a>)> {
         let places = [&real.names, &real.groups].into_iter().flat_map(|grants| {
             grants.all().filter_map(move |grant| {
-                let end = grants.ended_by(grant).find(|end| real.ops[end.call].operation.lease().is_none())?;
-                let next = keep_alives(real, grant.lease).into_iter().find(|op| op.invoked > end.span.from)?;
+                let end = grants
+                    .ended_by(grant)
+                    .find(|end| real.ops[end.call].operation.lease().is_none())?;
+                let next = keep_alives(real, grant.lease)
+                    .into_iter()
+                    .find(|op| op.invoked > end.span.from)?;
                 (next.node == Some(end.node)).then_some((grant, end.call, next))
             })
         });
@@ -198,30 +251,47 @@ pub mod tests {
             toggle(edit, next, grant.token)?;
             Some(grant.key.into())
         }),
-        Mutation::convicted("cp,ap", "digests lack a membership that the lease holds", |real, edit| {
-            let is_kept = |grant: &AckedGrant| {
-                let later = keep_alives(real, grant.lease).into_iter().filter(|op| op.invoked > grant.acked);
-                later.filter(|op| op.node == grant.node).count() > 2
-            };
-            let (grant, _) = edit.pick(all_that_ran_out(real, true).filter(|(grant, _)| is_kept(grant)))?;
-            for op in keep_alives(real, grant.lease).into_iter().filter(|op| op.invoked > grant.acked) {
-                toggle(edit, op, grant.token)?;
-            }
-            Some(grant.key.into())
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "digests lack a membership that the lease holds",
+            |real, edit| {
+                let is_kept = |grant: &AckedGrant| {
+                    let later = keep_alives(real, grant.lease)
+                        .into_iter()
+                        .filter(|op| op.invoked > grant.acked);
+                    later.filter(|op| op.node == grant.node).count() > 2
+                };
+                let (grant, _) =
+                    edit.pick(all_that_ran_out(real, true).filter(|(grant, _)| is_kept(grant)))?;
+                for op in
+                    keep_alives(real, grant.lease).into_iter().filter(|op| op.invoked > grant.acked)
+                {
+                    toggle(edit, op, grant.token)?;
+                }
+                Some(grant.key.into())
+            },
+        ),
         Mutation::convicted("cp,ap", "a digest has a token that nobody was given", |real, edit| {
-            let op = edit.pick(real.leases.keys().flat_map(|lease| keep_alives(real, Some(*lease))))?;
+            let op =
+                edit.pick(real.leases.keys().flat_map(|lease| keep_alives(real, Some(*lease))))?;
             toggle(edit, op, "0")?;
             op.operation.lease().map(Into::into)
         }),
-        Mutation::harmless("cp,ap", "an end without an answer has not arrived yet", |real, edit| {
-            let (grant, end, next) = forced(real, edit)?;
-            edit.unanswer(&real.ops[end], EventKind::Info);
-            toggle(edit, next, grant.token)?;
-            Some(grant.key.into())
-        }),
+        Mutation::harmless(
+            "cp,ap",
+            "an end without an answer has not arrived yet",
+            |real, edit| {
+                let (grant, end, next) = forced(real, edit)?;
+                edit.unanswer(&real.ops[end], EventKind::Info);
+                toggle(edit, next, grant.token)?;
+                Some(grant.key.into())
+            },
+        ),
         Mutation::unknown("cp,ap", "no keep-alive is answered", |real, edit| {
-            real.ops.iter().filter(|op| is_alive(op)).for_each(|op| edit.unanswer(op, EventKind::Info));
+            real.ops
+                .iter()
+                .filter(|op| is_alive(op))
+                .for_each(|op| edit.unanswer(op, EventKind::Info));
             Some(String::new())
         }),
     ];

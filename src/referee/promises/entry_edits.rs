@@ -9,7 +9,8 @@ use crate::analysis::grants::{AckedGrant, GrantIndex};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::{Observation, Timeline};
 use crate::run::history::{
-    Conflict, EndResult, EventKind, KeepAliveResult, Operation, Process, RegisterResult, View, WhereisResult,
+    Conflict, EndResult, EventKind, KeepAliveResult, Operation, Process, RegisterResult, View,
+    WhereisResult,
 };
 
 pub const ALWAYS: Span = Span { from: 0, to: u64::MAX };
@@ -57,24 +58,34 @@ pub fn kept_in_cut<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
 ) -> Option<(&'t AckedGrant<'t>, Span, (NodeId, NodeId))> {
-    let cuts = real.faults.all.iter().filter_map(|fault| Some((fault.in_force(real.run_end())?, &fault.cut)));
+    let cuts = real
+        .faults
+        .all
+        .iter()
+        .filter_map(|fault| Some((fault.in_force(real.run_end())?, &fault.cut)));
     let links = cuts.flat_map(|(span, links)| links.iter().map(move |link| (span, *link)));
     edit.pick(links.flat_map(|(cut, link)| {
-        let before = staying(real).filter(move |grant| grant.acked < cut.from && grant.node == Some(link.0));
+        let before =
+            staying(real).filter(move |grant| grant.acked < cut.from && grant.node == Some(link.0));
         before.filter(|grant| is_only_grant(real, grant)).map(move |grant| (grant, cut, link))
     }))
 }
 
 /// Returns the grants that a node which is never killed has ended by their tokens, with the node
 /// and the time of its answer.
-pub fn endings<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
+pub fn endings<'t>(
+    real: &'t Timeline<'t>,
+) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
     real.names.all().filter(|grant| grant.fresh && grant.lease.is_none()).filter_map(move |grant| {
         let end = real.names.ended_by(grant).next().filter(|end| !end.came_late)?;
         Some((grant, never_killed(real).find(|node| end.node == *node)?, end.acked?))
     })
 }
 
-pub fn ended<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
+pub fn ended<'t>(
+    real: &'t Timeline<'t>,
+    edit: &mut Edit,
+) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
     edit.pick(endings(real))
 }
 
@@ -86,13 +97,16 @@ pub fn ended_after_it_was_shown<'t>(
 ) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
     let last = real.views.last()?.from;
     edit.pick(endings(real).filter(|(grant, node, at)| {
-        let mut before = real.views_from(grant.acked).filter(|seen| seen.node == *node && seen.at < *at);
+        let mut before =
+            real.views_from(grant.acked).filter(|seen| seen.node == *node && seen.at < *at);
         at + 3 * SECOND < last && before.any(|seen| shows_name(seen.view, grant))
     }))
 }
 
 /// Returns the last view of a node before it is killed, and its first view after that.
-pub fn around_restart<'t>(real: &'t Timeline<'t>) -> Option<(&'t Observation<'t>, &'t Observation<'t>)> {
+pub fn around_restart<'t>(
+    real: &'t Timeline<'t>,
+) -> Option<(&'t Observation<'t>, &'t Observation<'t>)> {
     let kill = real.faults.felt().find(|fault| fault.kills())?;
     let node = *kill.nodes.first()?;
     let felt = kill.felt(real.run_end());
@@ -101,9 +115,13 @@ pub fn around_restart<'t>(real: &'t Timeline<'t>) -> Option<(&'t Observation<'t>
 }
 
 /// Returns the keep-alives that report a loss, with its record.
-pub fn notices<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = (&'t ClientOp<'t>, &'t Conflict)> {
+pub fn notices<'t>(
+    real: &'t Timeline<'t>,
+) -> impl Iterator<Item = (&'t ClientOp<'t>, &'t Conflict)> {
     real.ops.iter().filter_map(|op| match op.operation {
-        Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => Some((op, lost.first()?)),
+        Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
+            Some((op, lost.first()?))
+        }
         _ => None,
     })
 }
@@ -137,7 +155,12 @@ pub fn hide_name(edit: &mut Edit, name: &str, nodes: &[NodeId], span: Span) -> O
 }
 
 /// Puts the grant into the nodes' views within the span, and returns its name.
-pub fn show_name(edit: &mut Edit, grant: &AckedGrant, nodes: &[NodeId], span: Span) -> Option<String> {
+pub fn show_name(
+    edit: &mut Edit,
+    grant: &AckedGrant,
+    nodes: &[NodeId],
+    span: Span,
+) -> Option<String> {
     for view in edit.views(span).filter(|view| nodes.contains(&view.node)) {
         view.names.insert(grant.key.into(), (grant.owner.into(), grant.token.into()));
     }
@@ -145,7 +168,13 @@ pub fn show_name(edit: &mut Edit, grant: &AckedGrant, nodes: &[NodeId], span: Sp
 }
 
 /// Puts the member into the nodes' views within the span or takes it out, and returns its group.
-pub fn set_member(edit: &mut Edit, grant: &AckedGrant, is_there: bool, nodes: &[NodeId], span: Span) -> Option<String> {
+pub fn set_member(
+    edit: &mut Edit,
+    grant: &AckedGrant,
+    is_there: bool,
+    nodes: &[NodeId],
+    span: Span,
+) -> Option<String> {
     for view in edit.views(span).filter(|view| nodes.contains(&view.node)) {
         let members = view.groups.entry(grant.key.into()).or_default();
         members.retain(|member| member != grant.owner);
@@ -155,14 +184,24 @@ pub fn set_member(edit: &mut Edit, grant: &AckedGrant, is_there: bool, nodes: &[
 }
 
 pub fn register(name: &str, owner: &str, result: RegisterResult) -> Operation {
-    Operation::Register { name: name.into(), owner: owner.into(), lease: None, result: Some(result) }
+    Operation::Register {
+        name: name.into(),
+        owner: owner.into(),
+        lease: None,
+        result: Some(result),
+    }
 }
 
 pub fn unregister(name: &str, token: Option<&str>, result: EndResult) -> Operation {
-    Operation::Unregister { name: name.into(), token: token.map(str::to_owned), result: Some(result) }
+    Operation::Unregister {
+        name: name.into(),
+        token: token.map(str::to_owned),
+        result: Some(result),
+    }
 }
 
 pub fn whereis(name: &str, found: Option<&AckedGrant>) -> Operation {
-    let (owner, token) = found.map(|grant| (grant.owner.to_owned(), grant.token.to_owned())).unzip();
+    let (owner, token) =
+        found.map(|grant| (grant.owner.to_owned(), grant.token.to_owned())).unzip();
     Operation::Whereis { name: name.into(), result: Some(WhereisResult { owner, token }) }
 }

@@ -8,7 +8,8 @@ use crate::analysis::timeline::Timeline;
 pub const PROMISE: Promise = Promise {
     id: "fresh-reads",
     title: "No read is stale",
-    rule: "A read never shows what a write had replaced whose acknowledgement came before the read began.",
+    rule: "A read never shows what a write had replaced whose acknowledgement came before the read \
+        began.",
     case: ("read", "reads"),
     applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.linearizable,
@@ -40,12 +41,16 @@ pub mod tests {
         MISSED_MEMBER,
         EARLY_READ,
         LOST_ANSWER,
-        Mutation::harmless("cp", "a read shows a grant just before its end is answered", |real, edit| {
-            let (grant, _) = ended(real, edit)?;
-            let first_end = real.names.given_up_at(grant)?;
-            edit.call(first_end, 1, whereis(grant, true));
-            Some(grant.key.into())
-        }),
+        Mutation::harmless(
+            "cp",
+            "a read shows a grant just before its end is answered",
+            |real, edit| {
+                let (grant, _) = ended(real, edit)?;
+                let first_end = real.names.given_up_at(grant)?;
+                edit.call(first_end, 1, whereis(grant, true));
+                Some(grant.key.into())
+            },
+        ),
         Mutation::unknown("cp", "nobody reads", |_, edit| {
             edit.remove(|event| event.operation.is_read());
             Some(String::new())

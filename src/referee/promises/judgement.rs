@@ -71,8 +71,19 @@ pub struct Violation {
 }
 
 impl Violation {
-    pub(super) fn new(key: &str, text: impl Into<String>, span: Span, calls: impl IntoIterator<Item = usize>) -> Self {
-        Self { key: key.to_owned(), span, calls: calls.into_iter().collect(), culprit: None, text: text.into() }
+    pub(super) fn new(
+        key: &str,
+        text: impl Into<String>,
+        span: Span,
+        calls: impl IntoIterator<Item = usize>,
+    ) -> Self {
+        Self {
+            key: key.to_owned(),
+            span,
+            calls: calls.into_iter().collect(),
+            culprit: None,
+            text: text.into(),
+        }
     }
 
     /// Creates the violation of a call whose answer cannot be right. `others` show why.
@@ -161,9 +172,13 @@ impl Promise {
                 let why = no_occasion.or(doubt).map(|why| format!(": {why}")).unwrap_or_default();
                 (Verdict::Unknown, format!("no {one} could be judged{why}"))
             }
-            (0, _, Some(doubt)) => (Verdict::Unknown, format!("no violation in {judged}, but {doubt}")),
+            (0, _, Some(doubt)) => {
+                (Verdict::Unknown, format!("no violation in {judged}, but {doubt}"))
+            }
             (0, _, None) => (Verdict::Holds, format!("no violation in {judged}")),
-            (found, _, _) => (Verdict::Violated, format!("{} in {judged}", plural(found, "violation"))),
+            (found, _, _) => {
+                (Verdict::Violated, format!("{} in {judged}", plural(found, "violation")))
+            }
         };
         let detail = detail + &note.map(|note| format!("; {note}")).unwrap_or_default();
         let Self { id, title, rule, .. } = *self;
@@ -180,7 +195,11 @@ impl JudgedPromise {
 
     /// Returns the names, groups and leases that violations are about.
     pub fn keys(&self) -> BTreeSet<&str> {
-        self.violations.iter().map(|violation| violation.key.as_str()).filter(|key| !key.is_empty()).collect()
+        self.violations
+            .iter()
+            .map(|violation| violation.key.as_str())
+            .filter(|key| !key.is_empty())
+            .collect()
     }
 
     /// Returns the first violations in words.

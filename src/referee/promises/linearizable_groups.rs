@@ -8,7 +8,8 @@ use crate::analysis::timeline::Timeline;
 pub const PROMISE: Promise = Promise {
     id: "linearizable-groups",
     title: "Groups are linearizable",
-    rule: "One machine that takes one call at a time could have given every answer about a group, lists included.",
+    rule: "One machine that takes one call at a time could have given every answer about a group, \
+        lists included.",
     case: ("group", "groups"),
     applies: |run| run.abilities.groups,
     promised: |promises| promises.linearizable,
@@ -28,38 +29,67 @@ pub mod tests {
 
     /// Chooses an answered list with members.
     pub fn list<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t ClientOp<'t>> {
-        edit.pick(real.ops.iter().filter(
-            |op| matches!(op.operation, Operation::Members { result: Some(list), .. } if !list.members.is_empty()),
-        ))
+        edit.pick(real.ops.iter().filter(|op| {
+            matches!(
+                op.operation,
+                Operation::Members { result: Some(list), .. } if !list.members.is_empty()
+            )
+        }))
     }
 
     /// Changes the answer to a list, and returns its group.
-    pub fn change_list(edit: &mut Edit, op: &ClientOp, change: impl FnOnce(&mut MembersResult)) -> Option<String> {
-        let Operation::Members { group, result } = &mut edit.answer(op).operation else { return None };
+    pub fn change_list(
+        edit: &mut Edit,
+        op: &ClientOp,
+        change: impl FnOnce(&mut MembersResult),
+    ) -> Option<String> {
+        let Operation::Members { group, result } = &mut edit.answer(op).operation else {
+            return None;
+        };
         change(result.as_mut()?);
         Some(group.clone())
     }
 
-    pub const SECOND_JOIN: Mutation = Mutation::convicted("cp", "a member joins as if it were new", |real, edit| {
-        let grant =
-            edit.pick(real.groups.all().filter(|grant| real.groups.surely_held(grant, real.run_end()).len() > MS))?;
-        let result = Some(JoinResult { token: "999999".into(), new: true, no_lease: false, revision: None });
-        edit.call(
-            grant.acked + 1,
-            1,
-            Operation::Join { group: grant.key.into(), member: grant.owner.into(), lease: None, result },
-        );
-        Some(grant.key.into())
-    });
-    pub const MISSED_MEMBER: Mutation = Mutation::convicted("cp", "a list lacks a member", |real, edit| {
-        let lists = real.ops.iter().filter(|op| matches!(op.operation, Operation::Members { result: Some(_), .. }));
-        let pairs = lists.flat_map(|op| real.groups.of(op.key().as_str()).iter().map(move |grant| (op, grant)));
-        let (op, grant) = edit.pick(pairs.filter(|(op, grant)| {
-            let held = real.groups.surely_held(grant, real.run_end());
-            held.from < op.invoked && op.span().to < held.to
-        }))?;
-        change_list(edit, op, |list| list.members.retain(|member| member != grant.owner))
-    });
+    pub const SECOND_JOIN: Mutation =
+        Mutation::convicted("cp", "a member joins as if it were new", |real, edit| {
+            let grant = edit.pick(
+                real.groups
+                    .all()
+                    .filter(|grant| real.groups.surely_held(grant, real.run_end()).len() > MS),
+            )?;
+            let result = Some(JoinResult {
+                token: "999999".into(),
+                new: true,
+                no_lease: false,
+                revision: None,
+            });
+            edit.call(
+                grant.acked + 1,
+                1,
+                Operation::Join {
+                    group: grant.key.into(),
+                    member: grant.owner.into(),
+                    lease: None,
+                    result,
+                },
+            );
+            Some(grant.key.into())
+        });
+    pub const MISSED_MEMBER: Mutation =
+        Mutation::convicted("cp", "a list lacks a member", |real, edit| {
+            let lists = real
+                .ops
+                .iter()
+                .filter(|op| matches!(op.operation, Operation::Members { result: Some(_), .. }));
+            let pairs = lists.flat_map(|op| {
+                real.groups.of(op.key().as_str()).iter().map(move |grant| (op, grant))
+            });
+            let (op, grant) = edit.pick(pairs.filter(|(op, grant)| {
+                let held = real.groups.surely_held(grant, real.run_end());
+                held.from < op.invoked && op.span().to < held.to
+            }))?;
+            change_list(edit, op, |list| list.members.retain(|member| member != grant.owner))
+        });
 
     pub const MUTATIONS: &[Mutation] = &[
         SECOND_JOIN,

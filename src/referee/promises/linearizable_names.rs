@@ -8,7 +8,8 @@ use crate::analysis::words::plural;
 pub const PROMISE: Promise = Promise {
     id: "linearizable-names",
     title: "Names are linearizable",
-    rule: "One machine that takes one call at a time could have given every answer about a name, reads included.",
+    rule: "One machine that takes one call at a time could have given every answer about a name, \
+        reads included.",
     case: ("name", "names"),
     applies: |run| run.abilities.names,
     promised: |promises| promises.linearizable,
@@ -28,12 +29,16 @@ pub fn judge_keys(timeline: &Timeline, scope: Scope) -> Judgement {
             KeyResult::Linearizable => judgement.add(None),
             KeyResult::Unknown(why) => undecided.push(format!("{key}: {why}")),
             KeyResult::NotLinearizable { culprit, calls, text } => {
-                judgement.add(Some(Violation { key, ..Violation::of_call(timeline, culprit, text, calls) }));
+                judgement.add(Some(Violation {
+                    key,
+                    ..Violation::of_call(timeline, culprit, text, calls)
+                }));
             }
         }
     }
-    judgement.doubt =
-        undecided.first().map(|first| format!("{} not decided ({first})", plural(undecided.len(), "key")));
+    judgement.doubt = undecided
+        .first()
+        .map(|first| format!("{} not decided ({first})", plural(undecided.len(), "key")));
     judgement
 }
 
@@ -46,50 +51,76 @@ pub mod tests {
 
     /// Chooses a grant that nothing can have ended in the millisecond after its answer.
     pub fn standing<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t AckedGrant<'t>> {
-        edit.pick(real.names.all().filter(|grant| real.names.surely_held(grant, real.run_end()).len() > MS))
+        edit.pick(
+            real.names
+                .all()
+                .filter(|grant| real.names.surely_held(grant, real.run_end()).len() > MS),
+        )
     }
 
     /// Chooses a grant and the time at which a call had certainly ended it.
     pub fn ended<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t AckedGrant<'t>, u64)> {
-        edit.pick(real.names.all().filter_map(|grant| Some((grant, real.names.ended_by(grant).next()?.acked?))))
+        edit.pick(
+            real.names
+                .all()
+                .filter_map(|grant| Some((grant, real.names.ended_by(grant).next()?.acked?))),
+        )
     }
 
     /// Returns a read of the grant's name, which shows the grant or nobody.
     pub fn whereis(grant: &AckedGrant, shows: bool) -> Operation {
-        let (owner, token) = shows.then(|| (grant.owner.to_owned(), grant.token.to_owned())).unzip();
-        Operation::Whereis { name: grant.key.to_owned(), result: Some(WhereisResult { owner, token }) }
+        let (owner, token) =
+            shows.then(|| (grant.owner.to_owned(), grant.token.to_owned())).unzip();
+        Operation::Whereis {
+            name: grant.key.to_owned(),
+            result: Some(WhereisResult { owner, token }),
+        }
     }
 
     pub fn register_intruder(name: &str, result: RegisterResult) -> Operation {
-        Operation::Register { name: name.to_owned(), owner: "intruder".to_owned(), lease: None, result: Some(result) }
+        Operation::Register {
+            name: name.to_owned(),
+            owner: "intruder".to_owned(),
+            lease: None,
+            result: Some(result),
+        }
     }
 
-    pub const SECOND_GRANT: Mutation = Mutation::convicted("cp", "a name that is taken is granted", |real, edit| {
-        let grant = standing(real, edit)?;
-        edit.call(grant.acked + 1, 1, register_intruder(grant.key, RegisterResult::Granted { token: "999999".into() }));
-        Some(grant.key.into())
-    });
-    pub const MISSED_GRANT: Mutation = Mutation::convicted("cp", "a read misses a grant", |real, edit| {
-        let grant = standing(real, edit)?;
-        edit.call(grant.acked + 1, 1, whereis(grant, false));
-        Some(grant.key.into())
-    });
-    pub const ENDED_GRANT: Mutation = Mutation::convicted("cp", "a read shows an ended grant", |real, edit| {
-        let (grant, ended) = ended(real, edit)?;
-        edit.call(ended + 1, 1, whereis(grant, true));
-        Some(grant.key.into())
-    });
+    pub const SECOND_GRANT: Mutation =
+        Mutation::convicted("cp", "a name that is taken is granted", |real, edit| {
+            let grant = standing(real, edit)?;
+            edit.call(
+                grant.acked + 1,
+                1,
+                register_intruder(grant.key, RegisterResult::Granted { token: "999999".into() }),
+            );
+            Some(grant.key.into())
+        });
+    pub const MISSED_GRANT: Mutation =
+        Mutation::convicted("cp", "a read misses a grant", |real, edit| {
+            let grant = standing(real, edit)?;
+            edit.call(grant.acked + 1, 1, whereis(grant, false));
+            Some(grant.key.into())
+        });
+    pub const ENDED_GRANT: Mutation =
+        Mutation::convicted("cp", "a read shows an ended grant", |real, edit| {
+            let (grant, ended) = ended(real, edit)?;
+            edit.call(ended + 1, 1, whereis(grant, true));
+            Some(grant.key.into())
+        });
     pub const EARLY_READ: Mutation =
         Mutation::harmless("cp", "a read shows a grant before its answer", |real, edit| {
-            let grant = edit.pick(real.names.all().filter(|grant| grant.fresh && is_alone(real, grant)))?;
+            let grant =
+                edit.pick(real.names.all().filter(|grant| grant.fresh && is_alone(real, grant)))?;
             edit.call(grant.acked - 2_000, 1, whereis(grant, true));
             Some(grant.key.into())
         });
-    pub const LOST_ANSWER: Mutation = Mutation::harmless("cp", "the answer to a grant is lost", |real, edit| {
-        let grant = standing(real, edit)?;
-        edit.unanswer(&real.ops[grant.op], EventKind::Info);
-        Some(grant.key.into())
-    });
+    pub const LOST_ANSWER: Mutation =
+        Mutation::harmless("cp", "the answer to a grant is lost", |real, edit| {
+            let grant = standing(real, edit)?;
+            edit.unanswer(&real.ops[grant.op], EventKind::Info);
+            Some(grant.key.into())
+        });
 
     /// Returns whether no other call about the name was under way during the grant's call.
     fn is_alone(real: &Timeline, grant: &AckedGrant) -> bool {

@@ -10,8 +10,8 @@ use crate::run::registers::ReadResult;
 pub const PROMISE: Promise = Promise {
     id: "linearizable-registers",
     title: "Read, write and cas are linearizable",
-    rule: "A single compare-and-set register for each key, which handles one request at a time, could have given \
-           every response.",
+    rule: "A single compare-and-set register for each key, which handles one request at a time, \
+        could have given every response.",
     case: ("key", "keys"),
     applies: |run| run.abilities.registers,
     promised: |promises| promises.linearizable,
@@ -34,14 +34,16 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// Returns the request that tried to write the value that another request read or compared with.
 fn source_of_value(timeline: &Timeline, call: usize) -> Option<usize> {
     let reader = &timeline.ops[call];
-    let (Operation::Read { result: Some(ReadResult::Value(seen)), .. } | Operation::Cas { from: seen, .. }) =
-        reader.operation
+    let (Operation::Read { result: Some(ReadResult::Value(seen)), .. }
+    | Operation::Cas { from: seen, .. }) = reader.operation
     else {
         return None;
     };
     timeline.ops.iter().position(|op| {
-        let writes_it =
-            matches!(op.operation, Operation::Write { value, .. } | Operation::Cas { to: value, .. } if value == seen);
+        let writes_it = matches!(
+            op.operation,
+            Operation::Write { value, .. } | Operation::Cas { to: value, .. } if value == seen
+        );
         writes_it && op.key() == reader.key() && op.invoked <= reader.span().to
     })
 }
@@ -64,12 +66,15 @@ pub mod tests {
         request: fn(RegisterKey, i64) -> Operation,
     ) -> Option<&'t ClientOp<'t>> {
         let is_alone = |write: &&ClientOp| {
-            let others = real.ops.iter().filter(|op| op.key() == write.key() && op.index != write.index);
-            let mut earlier = others.filter(|op| op.possible() && op.invoked <= write.span().to + 2_000);
+            let others =
+                real.ops.iter().filter(|op| op.key() == write.key() && op.index != write.index);
+            let mut earlier =
+                others.filter(|op| op.possible() && op.invoked <= write.span().to + 2_000);
             earlier.all(|op| op.acked().is_some_and(|acked| acked < write.invoked))
         };
-        let write =
-            edit.pick(real.ops.iter().filter(|op| op.f() == "write" && op.acked().is_some()).filter(is_alone))?;
+        let write = edit.pick(
+            real.ops.iter().filter(|op| op.f() == "write" && op.acked().is_some()).filter(is_alone),
+        )?;
         let Operation::Write { key, value } = write.operation else { return None };
         edit.call(write.acked()? + 1, 1, request(key.clone(), *value));
         Some(write)
@@ -89,16 +94,24 @@ pub mod tests {
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted("raft.py", "a written key does not exist", |real, edit| {
-            after_write(real, edit, |key, _| Operation::Read { key, result: Some(ReadResult::Missing) }).map(key_of)
+            after_write(real, edit, |key, _| Operation::Read {
+                key,
+                result: Some(ReadResult::Missing),
+            })
+            .map(key_of)
         }),
         Mutation::convicted("raft.py", "a read returns an earlier value", |real, edit| {
             after_write(real, edit, |key, value| read(key, value - 1)).map(key_of)
         }),
         Mutation::convicted("raft.py", "a cas from the current value fails", |real, edit| {
-            after_write(real, edit, |key, value| cas(key, value, NEVER_WRITTEN, CasResult::Mismatch)).map(key_of)
+            after_write(real, edit, |key, value| {
+                cas(key, value, NEVER_WRITTEN, CasResult::Mismatch)
+            })
+            .map(key_of)
         }),
         Mutation::convicted("raft.py", "a cas from another value succeeds", |real, edit| {
-            after_write(real, edit, |key, value| cas(key, NEVER_WRITTEN, value, CasResult::Swapped)).map(key_of)
+            after_write(real, edit, |key, value| cas(key, NEVER_WRITTEN, value, CasResult::Swapped))
+                .map(key_of)
         }),
         Mutation::convicted("raft.py", "a rejected write is read", |real, edit| {
             let write = after_write(real, edit, read)?;

@@ -8,7 +8,8 @@ use crate::analysis::timeline::Timeline;
 pub const PROMISE: Promise = Promise {
     id: "linearizable-writes",
     title: "Writes are linearizable",
-    rule: "One machine that takes one call at a time could have given the answers to all writes. Reads may lag behind.",
+    rule: "One machine that takes one call at a time could have given the answers to all writes. \
+        Reads may lag behind.",
     case: ("name or group", "names and groups"),
     applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.one_order,
@@ -22,7 +23,9 @@ fn judge(timeline: &Timeline) -> Judgement {
 #[cfg(test)]
 pub mod tests {
     use crate::promises::linearizable_groups::tests::SECOND_JOIN;
-    use crate::promises::linearizable_names::tests::{LOST_ANSWER, SECOND_GRANT, ended, register_intruder, whereis};
+    use crate::promises::linearizable_names::tests::{
+        LOST_ANSWER, SECOND_GRANT, ended, register_intruder, whereis,
+    };
     use crate::promises::mutations::Mutation;
     use crate::run::history::RegisterResult;
 
@@ -31,7 +34,8 @@ pub mod tests {
         SECOND_JOIN,
         Mutation::convicted("cp", "a name is taken by a grant that has ended", |real, edit| {
             let (grant, ended) = ended(real, edit)?;
-            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+            let taken =
+                RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
             edit.call(ended + 1, 1, register_intruder(grant.key, taken));
             Some(grant.key.into())
         }),

@@ -16,8 +16,8 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "losers-notified",
     title: "Every loser is notified",
-    rule: "A server that knows of a lost conflict reports it in every answer to a keep-alive of the loser's lease, until \
-           the loser has acknowledged it. No other lease is notified.",
+    rule: "A server that knows of a lost conflict reports it in every answer to a keep-alive of \
+        the loser's lease, until the loser has acknowledged it. No other lease is notified.",
     case: ("loser", "losers"),
     applies: |run| run.promises.records && run.abilities.conflicts && run.abilities.leases,
     promised: |promises| promises.records,
@@ -35,7 +35,8 @@ struct RecordAt {
 fn judge(timeline: &Timeline) -> Judgement {
     let propagation = Propagation::of(timeline);
     let reported = timeline.reports.iter().flat_map(|report| report.records);
-    let records: BTreeMap<&str, &Conflict> = reported.map(|record| (record.id.as_str(), record)).collect();
+    let records: BTreeMap<&str, &Conflict> =
+        reported.map(|record| (record.id.as_str(), record)).collect();
     let mut judgement = Judgement::default();
     let mut unjudged = 0;
     let mut keep_alives: HashMap<&str, Vec<usize>> = HashMap::new();
@@ -51,7 +52,10 @@ fn judge(timeline: &Timeline) -> Judgement {
                 is_notice: true,
             }));
             if let Some(text) = untruth(timeline, lease, record, &records) {
-                let violation = Violation { key: record.name.clone(), ..Violation::of_call(timeline, call, text, []) };
+                let violation = Violation {
+                    key: record.name.clone(),
+                    ..Violation::of_call(timeline, call, text, [])
+                };
                 misled.entry((lease, &record.id)).or_insert(violation);
             }
         }
@@ -67,9 +71,13 @@ fn judge(timeline: &Timeline) -> Judgement {
             None => unjudged += 1,
         }
     }
-    judgement.no_occasion = Some("no grant lost a conflict while its lease was kept alive".to_owned());
+    judgement.no_occasion =
+        Some("no grant lost a conflict while its lease was kept alive".to_owned());
     judgement.note = (unjudged > 0).then(|| {
-        format!("not judged: {} without a keep-alive at a server that had to know", plural(unjudged, "loser"))
+        format!(
+            "not judged: {} without a keep-alive at a server that had to know",
+            plural(unjudged, "loser")
+        )
     });
     judgement
 }
@@ -77,7 +85,9 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// Returns the losses in the answer to a keep-alive. None: the answer is not that the lease lives.
 fn lost(operation: &Operation) -> Option<&[Conflict]> {
     match operation {
-        Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => Some(lost),
+        Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
+            Some(lost)
+        }
         _ => None,
     }
 }
@@ -91,9 +101,15 @@ fn check_loser(
     keep_alives: &[usize],
     had: &[RecordAt],
 ) -> Option<Option<Violation>> {
-    let acknowledges = |call: &usize| matches!(timeline.ops[*call].operation, Operation::KeepAlive { seen, .. } if seen.contains(&record.id));
-    let reports =
-        |call: usize| lost(timeline.ops[call].operation).map(|lost| lost.iter().any(|lost| lost.id == record.id));
+    let acknowledges = |call: &usize| {
+        matches!(
+            timeline.ops[*call].operation,
+            Operation::KeepAlive { seen, .. } if seen.contains(&record.id)
+        )
+    };
+    let reports = |call: usize| {
+        lost(timeline.ops[call].operation).map(|lost| lost.iter().any(|lost| lost.id == record.id))
+    };
     let dropped_at = dropped_everywhere_at(timeline, grant);
     let mut is_judged = false;
     let mut is_acknowledged = false;
@@ -106,10 +122,12 @@ fn check_loser(
         let knew = had.iter().filter(|had| !is_acknowledged || !had.is_notice).filter(
             |RecordAt { node: other, by, .. }| {
                 let until_answer = Span { from: by.from, to: op.span().to };
-                let is_same_process = *other == node && !timeline.faults.stopped_within(node, until_answer);
+                let is_same_process =
+                    *other == node && !timeline.faults.stopped_within(node, until_answer);
                 let kept_until = propagation.kept_until(*other, by.to);
-                let is_due = propagation.due(by.to, kept_until, node, 0).is_some_and(|due| due < op.invoked)
-                    && propagation.is_calm(op.span(), &[node]);
+                let is_due =
+                    propagation.due(by.to, kept_until, node, 0).is_some_and(|due| due < op.invoked)
+                        && propagation.is_calm(op.span(), &[node]);
                 by.to < op.invoked && (is_same_process || is_due)
             },
         );
@@ -125,7 +143,8 @@ fn check_loser(
             let since_text = seconds(since);
             let at = seconds(op.invoked);
             let text = format!(
-                "{loser} had lost it by {since_text}, yet {} did not say so to a keep-alive at {at}",
+                "{loser} had lost it by {since_text}, yet {} did not say so to a keep-alive at \
+                 {at}",
                 op.server()
             );
             return Some(Some(Violation {
@@ -142,13 +161,21 @@ fn check_loser(
 fn conflict_events<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<RecordAt>> {
     let mut had: HashMap<&str, Vec<RecordAt>> = HashMap::new();
     for event in &timeline.run.events {
-        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
+            continue;
+        };
         // A slow watcher may read what a process sent before it was killed.
-        let Some(node) = event.node.filter(|node| !timeline.faults.stopped_within(*node, Span::at(event.time))) else {
+        let Some(node) =
+            event.node.filter(|node| !timeline.faults.stopped_within(*node, Span::at(event.time)))
+        else {
             continue;
         };
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
-            had.entry(&change.token).or_default().push(RecordAt { node, by: Span::at(event.time), is_notice: false });
+            had.entry(&change.token).or_default().push(RecordAt {
+                node,
+                by: Span::at(event.time),
+                is_notice: false,
+            });
         }
     }
     had
@@ -156,8 +183,14 @@ fn conflict_events<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<RecordAt
 
 /// Returns when all nodes had been observed after the losing grant was last shown.
 fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
-    let shows = |seen: &&Observation| seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token);
-    let last = timeline.views[timeline.showing(grant.key)].iter().filter(shows).map(|seen| seen.at).max()?;
+    let shows = |seen: &&Observation| {
+        seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token)
+    };
+    let last = timeline.views[timeline.showing(grant.key)]
+        .iter()
+        .filter(shows)
+        .map(|seen| seen.at)
+        .max()?;
     let mut looked_at = BTreeMap::new();
     for seen in timeline.views_from(last) {
         looked_at.entry(seen.node).or_insert(seen.at);
@@ -169,28 +202,47 @@ fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64>
 }
 
 /// Returns what is untrue in a notice to the lease, if anything is.
-fn untruth(timeline: &Timeline, lease: &str, notice: &Conflict, records: &BTreeMap<&str, &Conflict>) -> Option<String> {
+fn untruth(
+    timeline: &Timeline,
+    lease: &str,
+    notice: &Conflict,
+    records: &BTreeMap<&str, &Conflict>,
+) -> Option<String> {
     let name = &notice.name;
     let (loser, token) = &notice.loser;
-    let acked =
-        timeline.names.of(name).iter().filter(|grant| grant.token == token).map(|grant| (grant.owner, grant.lease));
+    let acked = timeline
+        .names
+        .of(name)
+        .iter()
+        .filter(|grant| grant.token == token)
+        .map(|grant| (grant.owner, grant.lease));
     let unanswered = timeline.names.unanswered(name).map(|grant| (grant.owner, grant.lease));
     if !acked.chain(unanswered).any(|(owner, bound_to)| owner == loser && bound_to == Some(lease)) {
         return Some(format!(
-            "lease {lease} was notified of the loss of {loser} (token {token}), which is not bound to it"
+            "lease {lease} was notified of the loss of {loser} (token {token}), which is not bound \
+             to it"
         ));
     }
     // Of two records written at once the earlier one stays, and it may name another winner.
-    let differs =
-        records.get(notice.id.as_str()).is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
+    let differs = records
+        .get(notice.id.as_str())
+        .is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
     let is_rival = |owner: &str| owner == notice.winner.0 && owner != loser;
-    let acked = timeline.names.of(name).iter().any(|grant| is_rival(grant.owner) && grant.token == notice.winner.1);
+    let acked = timeline
+        .names
+        .of(name)
+        .iter()
+        .any(|grant| is_rival(grant.owner) && grant.token == notice.winner.1);
     let is_asked = acked || timeline.names.unanswered(name).any(|grant| is_rival(grant.owner));
     match (differs, is_asked) {
-        (true, _) => {
-            Some(format!("record {} reached lease {lease} with another loser than the servers have", notice.id))
-        }
-        (_, false) => Some(format!("{loser} was told that it lost to {}, who had no such grant", notice.winner.0)),
+        (true, _) => Some(format!(
+            "record {} reached lease {lease} with another loser than the servers have",
+            notice.id
+        )),
+        (_, false) => Some(format!(
+            "{loser} was told that it lost to {}, who had no such grant",
+            notice.winner.0
+        )),
         _ => None,
     }
 }
@@ -203,11 +255,18 @@ pub mod tests {
     use crate::run::history::EventKind;
 
     fn keep_alive(lease: &str, seen: Vec<String>, lost: Vec<Conflict>) -> Operation {
-        Operation::KeepAlive { lease: lease.into(), seen, result: Some(KeepAliveResult::Alive { lost, digest: None }) }
+        Operation::KeepAlive {
+            lease: lease.into(),
+            seen,
+            result: Some(KeepAliveResult::Alive { lost, digest: None }),
+        }
     }
 
     /// Chooses a notice, and returns its lease, its node, the time of its answer and its record.
-    fn notice<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<(&'t str, NodeId, u64, &'t Conflict)> {
+    fn notice<'t>(
+        real: &'t Timeline<'t>,
+        edit: &mut Edit,
+    ) -> Option<(&'t str, NodeId, u64, &'t Conflict)> {
         let (op, record) = edit.pick(notices(real))?;
         let Operation::KeepAlive { lease, .. } = op.operation else { return None };
         Some((lease, op.node?, op.ended?, record))
@@ -227,11 +286,15 @@ pub mod tests {
             edit.call(real.run_end() + SECOND, node, keep_alive(lease, Vec::new(), Vec::new()));
             Some(record.name.clone())
         }),
-        Mutation::convicted("ap", "a notice is not repeated, although it was not acknowledged", |real, edit| {
-            let (lease, node, at, record) = notice(real, edit)?;
-            edit.call(at + 1, node, keep_alive(lease, Vec::new(), Vec::new()));
-            Some(record.name.clone())
-        }),
+        Mutation::convicted(
+            "ap",
+            "a notice is not repeated, although it was not acknowledged",
+            |real, edit| {
+                let (lease, node, at, record) = notice(real, edit)?;
+                edit.call(at + 1, node, keep_alive(lease, Vec::new(), Vec::new()));
+                Some(record.name.clone())
+            },
+        ),
         Mutation::convicted("ap", "another lease is notified", |real, edit| {
             let (_, node, at, record) = notice(real, edit)?;
             edit.call(at + 1, node, keep_alive("bystander", Vec::new(), vec![record.clone()]));

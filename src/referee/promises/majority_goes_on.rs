@@ -14,7 +14,9 @@ use crate::run::history::{ANSWER_DROPPED, Side};
 pub const PROMISE: Promise = Promise {
     id: "majority-goes-on",
     title: "The large side goes on",
-    rule: "From one election after a fault begins, at least half of the servers on the large side acknowledge at least half of their writes. Among Maelstrom nodes, which need not forward requests, one acknowledged write in the second half of the fault is enough.",
+    rule: "From one election after a fault begins, at least half of the servers on the large side \
+        acknowledge at least half of their writes. Among Maelstrom nodes, which need not forward \
+        requests, one acknowledged write in the second half of the fault is enough.",
     case: ("fault", "faults"),
     applies: |run| run.promises.majority,
     promised: |promises| promises.majority,
@@ -26,28 +28,35 @@ const CALLS_SHOWN: usize = 5;
 
 fn judge(timeline: &Timeline) -> Judgement {
     let election = ns(timeline.run.bounds.election);
-    let faults: Vec<_> = timeline.faults.all.iter().filter(|fault| leaves_majority(timeline, fault)).collect();
+    let faults: Vec<_> =
+        timeline.faults.all.iter().filter(|fault| leaves_majority(timeline, fault)).collect();
     let mut judgement = Judgement::default();
     let mut tried = 0;
     let mut acked = 0;
     for fault in &faults {
         let Some(span) = fault.in_force(timeline.run_end()) else { continue };
         let first = timeline.ops.partition_point(|op| op.invoked < span.from);
-        let during = (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
+        let during =
+            (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
         let writes: Vec<_> = during.filter(|(_, op)| is_owed(timeline, op, span)).collect();
         // Nodes count, not writes. A node that reaches a majority but not the leader, as in a ring,
         // refuses at once, and so more often than others acknowledge.
         let mut by_node = BTreeMap::<Option<NodeId>, (usize, usize)>::new();
         for (_, op) in &writes {
             let (ok, all) = by_node.entry(op.node).or_default();
-            *ok += usize::from(op.outcome == OpOutcome::Ok && (op.changes() || !timeline.run.promises.leader_only));
+            *ok += usize::from(
+                op.outcome == OpOutcome::Ok && (op.changes() || !timeline.run.promises.leader_only),
+            );
             *all += 1;
         }
         if by_node.is_empty() {
             // Writes that ended only after the heal had begun are not owed. Earlier ones can show
             // that the side went on.
             let is_within = |op: &&ClientOp| span.from <= op.invoked && op.span().to <= span.to;
-            let last = timeline.ops.iter().rfind(|op| op.side == Some(Side::Majority) && op.writes() && is_within(op));
+            let last = timeline
+                .ops
+                .iter()
+                .rfind(|op| op.side == Some(Side::Majority) && op.writes() && is_within(op));
             judgement.cases += usize::from(last.is_some_and(|op| op.outcome == OpOutcome::Ok));
             continue;
         }
@@ -66,23 +75,28 @@ fn judge(timeline: &Timeline) -> Judgement {
             let from = seconds(span.from);
             let bound = ms(election) / 1e3;
             let text = format!(
-                "during {kind}, from {from}, the large side had {bound:.1} s for an election, and then acknowledged {ok} \
-                 of {all} writes"
+                "during {kind}, from {from}, the large side had {bound:.1} s for an election, and \
+                 then acknowledged {ok} of {all} writes"
             );
-            let failed = writes.iter().filter(|(_, op)| op.outcome != OpOutcome::Ok).map(|(call, _)| *call);
+            let failed =
+                writes.iter().filter(|(_, op)| op.outcome != OpOutcome::Ok).map(|(call, _)| *call);
             Violation::new("", text, span, failed.take(CALLS_SHOWN))
         }));
     }
     let after = format!("{:.1} s", ms(election) / 1e3);
     match (faults.len(), judgement.cases) {
-        (0, _) => judgement.no_occasion = Some(format!("no fault left a majority for more than {after}")),
+        (0, _) => {
+            judgement.no_occasion = Some(format!("no fault left a majority for more than {after}"))
+        }
         (_, 0) => {
-            judgement.doubt =
-                Some(format!("no write both began {after} after a fault or a stall, and ended before the heal"))
+            judgement.doubt = Some(format!(
+                "no write both began {after} after a fault or a stall, and ended before the heal"
+            ))
         }
         _ => {
-            judgement.note =
-                Some(format!("{acked} of {tried} writes acknowledged, leaving out the first {after} of each"))
+            judgement.note = Some(format!(
+                "{acked} of {tried} writes acknowledged, leaving out the first {after} of each"
+            ))
         }
     }
     judgement
@@ -92,7 +106,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// leader serves, the few writes after the time for an election may all have gone to followers.
 /// A failed `cas` does not count, because a node may decide it without replicating anything.
 fn acknowledges_in_second_half(timeline: &Timeline, in_force: Span) -> bool {
-    let mut writes = timeline.ops.iter().filter(|op| op.side == Some(Side::Majority) && op.changes());
+    let mut writes =
+        timeline.ops.iter().filter(|op| op.side == Some(Side::Majority) && op.changes());
     let middle = in_force.from.midpoint(in_force.to);
     writes.any(|op| op.invoked >= middle && op.acked().is_some_and(|acked| acked <= in_force.to))
 }
@@ -134,24 +149,50 @@ pub mod tests {
         edit.pick(real.faults.all.iter().filter_map(|fault| fault.in_force(real.run_end())))
     }
 
-    fn unanswer_large_side(real: &Timeline, edit: &mut Edit, span: Span, kind: EventKind) -> Option<String> {
-        let calls = real.ops.iter().filter(|op| op.side == Some(Side::Majority) && span.touches(Span::at(op.invoked)));
+    fn unanswer_large_side(
+        real: &Timeline,
+        edit: &mut Edit,
+        span: Span,
+        kind: EventKind,
+    ) -> Option<String> {
+        let calls = real
+            .ops
+            .iter()
+            .filter(|op| op.side == Some(Side::Majority) && span.touches(Span::at(op.invoked)));
         calls.for_each(|op| edit.unanswer(op, kind));
         Some(String::new())
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "the large side refuses everything during one fault", |real, edit| {
-            let span = in_force(real, edit)?;
-            unanswer_large_side(real, edit, span, EventKind::Fail)
-        }),
-        Mutation::convicted("cp", "the large side answers for a second, and then times out", |real, edit| {
-            let span = in_force(real, edit)?;
-            unanswer_large_side(real, edit, Span { from: span.from + SECOND, ..span }, EventKind::Info)
-        }),
+        Mutation::convicted(
+            "cp",
+            "the large side refuses everything during one fault",
+            |real, edit| {
+                let span = in_force(real, edit)?;
+                unanswer_large_side(real, edit, span, EventKind::Fail)
+            },
+        ),
+        Mutation::convicted(
+            "cp",
+            "the large side answers for a second, and then times out",
+            |real, edit| {
+                let span = in_force(real, edit)?;
+                unanswer_large_side(
+                    real,
+                    edit,
+                    Span { from: span.from + SECOND, ..span },
+                    EventKind::Info,
+                )
+            },
+        ),
         Mutation::harmless("cp", "an election takes two seconds", |real, edit| {
             let span = in_force(real, edit)?;
-            unanswer_large_side(real, edit, Span { to: span.from + 2 * SECOND, ..span }, EventKind::Fail)
+            unanswer_large_side(
+                real,
+                edit,
+                Span { to: span.from + 2 * SECOND, ..span },
+                EventKind::Fail,
+            )
         }),
         Mutation::harmless("cp", "the machine stalls during one fault", |real, edit| {
             let span = in_force(real, edit)?;

@@ -10,7 +10,8 @@ use crate::run::history::Side;
 pub const PROMISE: Promise = Promise {
     id: "minority-refuses",
     title: "The small side acknowledges no write",
-    rule: "A server that reaches no majority answers no write, from the moment when the cut is in force until the heal begins.",
+    rule: "A server that reaches no majority answers no write, from the moment when the cut is in \
+        force until the heal begins.",
     case: ("write on a small side", "writes on a small side"),
     applies: |run| run.promises.majority || run.promises.quorum_writes,
     promised: |promises| promises.majority || promises.quorum_writes,
@@ -29,7 +30,10 @@ fn judge(timeline: &Timeline) -> Judgement {
         let first_moments = Span { from: op.invoked, to: op.span().to.min(op.invoked + ANSWER_NS) };
         // Without one order, a node may say "taken" by itself.
         let needs_majority = if timeline.one_order() { op.writes() } else { op.changes() };
-        if op.side != Some(Side::Minority) || !needs_majority || !timeline.faults.steady(first_moments) {
+        if op.side != Some(Side::Minority)
+            || !needs_majority
+            || !timeline.faults.steady(first_moments)
+        {
             continue;
         }
         if op.node.is_some_and(|node| can_forward(timeline, node, op.invoked)) {
@@ -38,13 +42,20 @@ fn judge(timeline: &Timeline) -> Judgement {
         refused += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
         judgement.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
-            let text = format!("{} answered at {} without a majority: {}", op.server(), seconds(acked), op.describe());
+            let text = format!(
+                "{} answered at {} without a majority: {}",
+                op.server(),
+                seconds(acked),
+                op.describe()
+            );
             Violation::of_call(timeline, call, text, [])
         }));
     }
-    judgement.note = (judgement.cases > 0).then(|| format!("{refused} refused, {unknown} with an unknown outcome"));
+    judgement.note = (judgement.cases > 0)
+        .then(|| format!("{refused} refused, {unknown} with an unknown outcome"));
     if !timeline.faults.all.iter().any(|fault| leaves_minority(timeline, fault)) {
-        judgement.no_occasion = Some("no cut left a server without a majority for a second".to_owned());
+        judgement.no_occasion =
+            Some("no cut left a server without a majority for a second".to_owned());
     }
     judgement
 }
@@ -54,9 +65,11 @@ fn judge(timeline: &Timeline) -> Judgement {
 fn can_forward(timeline: &Timeline, node: u64, at: u64) -> bool {
     let nodes = &timeline.run.header.nodes;
     let faults = &timeline.faults;
-    let reaches =
-        |one: u64, other: u64| one == other || (faults.passes(one, other, at) && faults.passes(other, one, at));
-    let has_majority = |one: u64| nodes.iter().filter(|other| reaches(one, **other)).count() * 2 > nodes.len();
+    let reaches = |one: u64, other: u64| {
+        one == other || (faults.passes(one, other, at) && faults.passes(other, one, at))
+    };
+    let has_majority =
+        |one: u64| nodes.iter().filter(|other| reaches(one, **other)).count() * 2 > nodes.len();
     nodes.iter().any(|peer| *peer != node && reaches(node, *peer) && has_majority(*peer))
 }
 
@@ -65,7 +78,9 @@ fn leaves_minority(timeline: &Timeline, fault: &RecordedFault) -> bool {
     let nodes = &timeline.run.header.nodes;
     timeline.faults.is_steady_for(fault, TRIED_NS)
         && nodes.iter().any(|node| {
-            let open = |peer: &u64| !fault.cut.contains(&(*node, *peer)) && !fault.cut.contains(&(*peer, *node));
+            let open = |peer: &u64| {
+                !fault.cut.contains(&(*node, *peer)) && !fault.cut.contains(&(*peer, *node))
+            };
             nodes.iter().filter(|peer| *peer == node || open(peer)).count() * 2 <= nodes.len()
         })
 }
@@ -83,8 +98,10 @@ pub mod tests {
         let cut = edit.pick(cuts.filter_map(|fault| fault.in_force(real.run_end())))?;
         let within = real.ops.iter().filter(|op| cut.from < op.invoked && op.span().to < cut.to);
         let registrations = within.filter(|op| matches!(op.operation, Operation::Register { .. }));
-        let op =
-            edit.pick(registrations.filter(|op| op.side == Some(Side::Minority) && op.outcome == OpOutcome::Fail))?;
+        let op = edit.pick(
+            registrations
+                .filter(|op| op.side == Some(Side::Minority) && op.outcome == OpOutcome::Fail),
+        )?;
         Some((op, cut.to))
     }
 
@@ -108,15 +125,21 @@ pub mod tests {
         }),
         Mutation::harmless("cp", "a write waits, and is granted after the heal", |real, edit| {
             let (op, healed) = refused(real, edit)?;
-            edit.remove(|event| event.process == Process::Client(op.process) && event.time > op.span().to);
+            edit.remove(|event| {
+                event.process == Process::Client(op.process) && event.time > op.span().to
+            });
             edit.answer(op).time = healed + MS;
             answer(edit, op, RegisterResult::Granted { token: "999999".into() })
         }),
-        Mutation::harmless("cp", "a write on the small side has an unknown outcome", |real, edit| {
-            let (op, _) = refused(real, edit)?;
-            edit.unanswer(op, EventKind::Info);
-            Some(String::new())
-        }),
+        Mutation::harmless(
+            "cp",
+            "a write on the small side has an unknown outcome",
+            |real, edit| {
+                let (op, _) = refused(real, edit)?;
+                edit.unanswer(op, EventKind::Info);
+                Some(String::new())
+            },
+        ),
         Mutation::unknown("cp", "nobody calls the small side", |_, edit| {
             edit.remove(|event| event.side == Some(Side::Minority));
             Some(String::new())

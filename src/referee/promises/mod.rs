@@ -77,5 +77,8 @@ pub fn ids() -> impl Iterator<Item = &'static str> {
 
 /// Judges all promises that are about something which the run's system has.
 pub fn judge_all(timeline: &Timeline) -> Vec<JudgedPromise> {
-    ALL.par_iter().filter(|promise| (promise.applies)(timeline.run)).map(|promise| promise.on(timeline)).collect()
+    ALL.par_iter()
+        .filter(|promise| (promise.applies)(timeline.run))
+        .map(|promise| promise.on(timeline))
+        .collect()
 }

@@ -26,10 +26,15 @@ pub const SECOND: u64 = 1_000 * MS;
 
 static RUNS: LazyLock<Vec<FinishedRun>> = LazyLock::new(|| {
     let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests");
-    let registries = std::env::var_os("QUORATE_RUN").map_or_else(|| tests.join("runs"), PathBuf::from);
-    [registries, tests.join("referee/lin_kv_run")].iter().flat_map(|dir| read_runs(dir).unwrap().runs).collect()
+    let registries =
+        std::env::var_os("QUORATE_RUN").map_or_else(|| tests.join("runs"), PathBuf::from);
+    [registries, tests.join("referee/lin_kv_run")]
+        .iter()
+        .flat_map(|dir| read_runs(dir).unwrap().runs)
+        .collect()
 });
-static TIMELINES: LazyLock<Vec<Timeline>> = LazyLock::new(|| RUNS.iter().map(Timeline::of).collect());
+static TIMELINES: LazyLock<Vec<Timeline>> =
+    LazyLock::new(|| RUNS.iter().map(Timeline::of).collect());
 
 /// Changes a history, given its unchanged timeline. Returns the key that the change is about, or
 /// none if the history has no place for it.
@@ -83,7 +88,10 @@ impl Edit {
 
     /// Returns the event that completes a call.
     pub fn answer(&mut self, op: &ClientOp) -> &mut HistoryEvent {
-        self.events[op.index as usize..].iter_mut().find(|event| event.end_of == Some(op.index)).unwrap()
+        self.events[op.index as usize..]
+            .iter_mut()
+            .find(|event| event.end_of == Some(op.index))
+            .unwrap()
     }
 
     /// Takes a call's result away: it was refused (`Fail`), or its outcome is unknown (`Info`).
@@ -98,7 +106,9 @@ impl Edit {
     /// Removes the events that match, with their invocations and completions.
     pub fn remove(&mut self, unwanted: impl Fn(&HistoryEvent) -> bool) {
         for event in &self.events {
-            if unwanted(event) || event.end_of.is_some_and(|invoked| self.removed.contains(&invoked)) {
+            if unwanted(event)
+                || event.end_of.is_some_and(|invoked| self.removed.contains(&invoked))
+            {
                 self.removed.extend([event.index].into_iter().chain(event.end_of));
             }
         }
@@ -117,7 +127,17 @@ impl Edit {
         let side = None;
         let error = None;
         let end_of = None;
-        self.events.push(HistoryEvent { index, time, kind, process, operation, node, side, error, end_of });
+        self.events.push(HistoryEvent {
+            index,
+            time,
+            kind,
+            process,
+            operation,
+            node,
+            side,
+            error,
+            end_of,
+        });
         self.events.last_mut().unwrap()
     }
 
@@ -133,12 +153,15 @@ impl Edit {
     }
 
     pub fn stall(&mut self, span: Span) {
-        self.add(span.to, Process::Nemesis, None, Operation::Stall { since: span.from }).kind = EventKind::Info;
+        self.add(span.to, Process::Nemesis, None, Operation::Stall { since: span.from }).kind =
+            EventKind::Info;
     }
 
     /// Returns the views that nodes showed within the span.
     pub fn views(&mut self, span: Span) -> impl Iterator<Item = &mut View> {
-        let within = move |event: &&mut HistoryEvent| event.kind == EventKind::Ok && span.touches(Span::at(event.time));
+        let within = move |event: &&mut HistoryEvent| {
+            event.kind == EventKind::Ok && span.touches(Span::at(event.time))
+        };
         self.events.iter_mut().filter(within).filter_map(|event| match &mut event.operation {
             Operation::View(view) => Some(view),
             _ => None,
@@ -161,19 +184,35 @@ pub fn check(promise: &Promise, table: &[Mutation]) {
     }
     let places = std::env::var("QUORATE_MUTATIONS").map_or(3, |places| places.parse().unwrap());
     let mut wrong = Vec::new();
-    for system in table.iter().flat_map(|mutation| mutation.systems.split(',')).collect::<BTreeSet<_>>() {
+    for system in
+        table.iter().flat_map(|mutation| mutation.systems.split(',')).collect::<BTreeSet<_>>()
+    {
         let real = TIMELINES.iter().find(|real| real.run.header.system == system).unwrap();
         let before = promise.on(real);
-        assert_eq!(before.verdict, Verdict::Holds, "{system}, unchanged: {} {:#?}", before.detail, before.evidence());
-        for mutation in table.iter().filter(|mutation| mutation.systems.split(',').any(|other| other == system)) {
-            let errors = (0..places).filter_map(|place| try_at(promise, mutation, real, place).err());
+        assert_eq!(
+            before.verdict,
+            Verdict::Holds,
+            "{system}, unchanged: {} {:#?}",
+            before.detail,
+            before.evidence()
+        );
+        for mutation in
+            table.iter().filter(|mutation| mutation.systems.split(',').any(|other| other == system))
+        {
+            let errors =
+                (0..places).filter_map(|place| try_at(promise, mutation, real, place).err());
             wrong.extend(errors.map(|error| format!("{system}: {}: {error}", mutation.what)));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-fn try_at(promise: &Promise, mutation: &Mutation, real: &Timeline, place: u64) -> Result<(), String> {
+fn try_at(
+    promise: &Promise,
+    mutation: &Mutation,
+    real: &Timeline,
+    place: u64,
+) -> Result<(), String> {
     let chance = Xoshiro256PlusPlus::seed_from_u64(place);
     let mut edit = Edit { events: real.run.events.clone(), removed: BTreeSet::new(), chance };
     let key = (mutation.change)(real, &mut edit).ok_or("the history has no place for it")?;
@@ -187,8 +226,14 @@ fn try_at(promise: &Promise, mutation: &Mutation, real: &Timeline, place: u64) -
         Expected::Harmless => judged.verdict == Verdict::Holds,
         Expected::Unknown => judged.verdict == Verdict::Unknown,
     };
-    let found =
-        || format!("expected {:?} on {key:?}, found {}: {:?}", mutation.expected, judged.detail, judged.evidence());
+    let found = || {
+        format!(
+            "expected {:?} on {key:?}, found {}: {:?}",
+            mutation.expected,
+            judged.detail,
+            judged.evidence()
+        )
+    };
     if is_right { Ok(()) } else { Err(found()) }
 }
 
@@ -212,6 +257,10 @@ fn no_promise_holds_in_a_history_without_events() {
 fn every_promise_has_an_id_of_its_own_and_a_title_that_fits_the_page() {
     assert_eq!(ALL.iter().map(|promise| promise.id).collect::<BTreeSet<_>>().len(), ALL.len());
     for promise in ALL {
-        assert!(promise.title.chars().count() <= 40 && promise.rule.ends_with('.'), "{}", promise.id);
+        assert!(
+            promise.title.chars().count() <= 40 && promise.rule.ends_with('.'),
+            "{}",
+            promise.id
+        );
     }
 }

@@ -19,8 +19,8 @@ use crate::run::history::{MembersResult, Operation};
 pub const PROMISE: Promise = Promise {
     id: "never-goes-back",
     title: "No server goes back in time",
-    rule: "A server's views and stale reads never show an earlier revision than one that it has shown, also after a \
-           restart.",
+    rule: "A server's views and stale reads never show an earlier revision than one that it has \
+        shown, also after a restart.",
     case: ("grant", "grants"),
     applies: |run| run.promises.monotonic_reads,
     promised: |promises| promises.monotonic_reads,
@@ -38,13 +38,16 @@ struct NodeProgress {
 fn judge(timeline: &Timeline) -> Judgement {
     let sightings = Sightings::of(timeline);
     let propagation = Propagation::of(timeline);
-    let nodes = timeline.run.header.nodes.iter().map(|node| NodeProgress::of(timeline, &sightings, *node));
+    let nodes =
+        timeline.run.header.nodes.iter().map(|node| NodeProgress::of(timeline, &sightings, *node));
     let nodes: Vec<NodeProgress> = nodes.collect();
     let mut judgement = Judgement::default();
     for entry in sightings.entries() {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         let mut found: BTreeMap<usize, Option<Violation>> = BTreeMap::new();
-        for (grant, violation) in nodes.iter().flat_map(|node| node.check_entry(timeline, &knowledge)) {
+        for (grant, violation) in
+            nodes.iter().flat_map(|node| node.check_entry(timeline, &knowledge))
+        {
             let first = found.entry(grant).or_default();
             *first = first.take().or(violation);
         }
@@ -56,12 +59,18 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 impl NodeProgress {
     fn of(timeline: &Timeline, sightings: &Sightings, node: NodeId) -> Self {
-        let removals = timeline.faults.felt().filter(|fault| fault.removes() && fault.nodes.contains(&node));
+        let removals =
+            timeline.faults.felt().filter(|fault| fault.removes() && fault.nodes.contains(&node));
         let until = removals.map(|fault| fault.begin.from).min().unwrap_or(u64::MAX);
         let mut progress = Self { node, until, reached: Vec::new() };
-        let own = sightings.entries().flat_map(|entry| &entry.sightings).filter(|seen| progress.is_own(seen));
+        let own = sightings
+            .entries()
+            .flat_map(|entry| &entry.sightings)
+            .filter(|seen| progress.is_own(seen));
         let tokens = own.filter_map(|seen| Some((seen.first().to, revision_of(seen.shown)?)));
-        let lists = progress.lists(timeline).map(|(call, revision)| (timeline.ops[call].span().to, revision));
+        let lists = progress
+            .lists(timeline)
+            .map(|(call, revision)| (timeline.ops[call].span().to, revision));
         let mut shown: Vec<(u64, u64)> = tokens.chain(lists).collect();
         shown.sort_unstable();
         for (at, revision) in shown {
@@ -80,9 +89,11 @@ impl NodeProgress {
     fn lists(&self, timeline: &Timeline) -> impl Iterator<Item = (usize, u64)> {
         let is_stale = !timeline.run.promises.linearizable;
         timeline.ops.iter().enumerate().filter_map(move |(call, op)| match op.operation {
-            Operation::Members { result: Some(MembersResult { revision: Some(revision), .. }), .. } => {
-                (is_stale && op.node == Some(self.node) && op.span().to < self.until).then_some((call, *revision))
-            }
+            Operation::Members {
+                result: Some(MembersResult { revision: Some(revision), .. }),
+                ..
+            } => (is_stale && op.node == Some(self.node) && op.span().to < self.until)
+                .then_some((call, *revision)),
             _ => None,
         })
     }
@@ -95,21 +106,29 @@ impl NodeProgress {
     fn check_lists(&self, timeline: &Timeline) -> Vec<Violation> {
         let behind = self.lists(timeline).filter_map(|(call, revision)| {
             let op = &timeline.ops[call];
-            let (at, reached) = self.reaching(revision.checked_add(1)?).filter(|(at, _)| *at < op.invoked)?;
+            let (at, reached) =
+                self.reaching(revision.checked_add(1)?).filter(|(at, _)| *at < op.invoked)?;
             let node = self.node;
             let at = seconds(at);
             let answer = op.describe();
-            let text = format!("server {node} had shown revision {reached} by {at}, yet answered later “{answer}”");
+            let text = format!(
+                "server {node} had shown revision {reached} by {at}, yet answered later “{answer}”"
+            );
             Some(Violation::of_call(timeline, call, text, []))
         });
         behind.collect()
     }
 
     /// Returns the grants that the node was seen after, each with its violation if it has one.
-    fn check_entry(&self, timeline: &Timeline, knowledge: &Knowledge) -> Vec<(usize, Option<Violation>)> {
+    fn check_entry(
+        &self,
+        timeline: &Timeline,
+        knowledge: &Knowledge,
+    ) -> Vec<(usize, Option<Violation>)> {
         let entry = knowledge.entry;
         let own = || entry.sightings.iter().enumerate().filter(|(_, seen)| self.is_own(seen));
-        let after = |seen: &Sighting, time: u64| seen.after(time).filter(|look| look.to < self.until);
+        let after =
+            |seen: &Sighting, time: u64| seen.after(time).filter(|look| look.to < self.until);
         let violation = |grant: usize, since: u64, before: String, seen: &Sighting, look: Span| {
             let text = format!(
                 "server {} had {before} by {}, yet {}",
@@ -131,20 +150,30 @@ impl NodeProgress {
             let excused = knowledge.excused_from(grant, self.node, None);
             for (seen, look) in own().filter_map(|(_, seen)| Some((seen, after(seen, since)?))) {
                 let lacks = knowledge.lacks(grant, seen);
-                let is_back =
-                    revision_of(seen.shown).is_some_and(|shown| shown < token) || (lacks && look.to < excused);
-                let before = || format!("shown revision {reached}, which includes {},", entry.describe(grant));
+                let is_back = revision_of(seen.shown).is_some_and(|shown| shown < token)
+                    || (lacks && look.to < excused);
+                let before = || {
+                    format!("shown revision {reached}, which includes {},", entry.describe(grant))
+                };
                 found.push((grant, is_back.then(|| violation(grant, since, before(), seen, look))));
                 if lacks {
-                    dropped.entry(grant).and_modify(|at: &mut u64| *at = look.to.min(*at)).or_insert(look.to);
+                    dropped
+                        .entry(grant)
+                        .and_modify(|at: &mut u64| *at = look.to.min(*at))
+                        .or_insert(look.to);
                 }
             }
         }
         for (at, seen) in own() {
-            let asked =
-                knowledge.candidates(at).iter().filter(|grant| entry.grants[**grant].span.from <= seen.first().to);
-            let ends: Option<Vec<(u64, usize)>> = asked.map(|grant| Some((*dropped.get(grant)?, *grant))).collect();
-            let Some((since, grant)) = ends.and_then(|ends| ends.into_iter().max()) else { continue };
+            let asked = knowledge
+                .candidates(at)
+                .iter()
+                .filter(|grant| entry.grants[**grant].span.from <= seen.first().to);
+            let ends: Option<Vec<(u64, usize)>> =
+                asked.map(|grant| Some((*dropped.get(grant)?, *grant))).collect();
+            let Some((since, grant)) = ends.and_then(|ends| ends.into_iter().max()) else {
+                continue;
+            };
             if since < seen.first().from && seen.first().to < self.until {
                 let before = format!("dropped {}", entry.describe(grant));
                 found.push((grant, Some(violation(grant, since, before, seen, seen.first()))));
@@ -167,25 +196,44 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted("cp", "a restarted server lacks a name that it had", |real, edit| {
             let (last, first) = around_restart(real)?;
-            let stands = real.names.all().filter(|grant| real.names.may_end_at(grant).is_none_or(|end| end > first.at));
+            let stands = real
+                .names
+                .all()
+                .filter(|grant| real.names.may_end_at(grant).is_none_or(|end| end > first.at));
             let grant = edit.pick(stands.filter(|grant| shows_name(last.view, grant)))?;
             hide_name(edit, grant.key, &[first.node], Span::at(first.at))
         }),
-        Mutation::convicted("cp", "a restarted server has a name that it had dropped", |real, edit| {
-            let (last, first) = around_restart(real)?;
-            let earlier = || real.views.iter().filter(|seen| seen.node == last.node && seen.at < last.from);
-            let had = real.names.all().filter(|grant| earlier().any(|seen| shows_name(seen.view, grant)));
-            let grant = edit.pick(had.filter(|grant| !shows_name(last.view, grant)))?;
-            show_name(edit, grant, &[first.node], Span::at(first.at))
-        }),
+        Mutation::convicted(
+            "cp",
+            "a restarted server has a name that it had dropped",
+            |real, edit| {
+                let (last, first) = around_restart(real)?;
+                let earlier = || {
+                    real.views.iter().filter(|seen| seen.node == last.node && seen.at < last.from)
+                };
+                let had = real
+                    .names
+                    .all()
+                    .filter(|grant| earlier().any(|seen| shows_name(seen.view, grant)));
+                let grant = edit.pick(had.filter(|grant| !shows_name(last.view, grant)))?;
+                show_name(edit, grant, &[first.node], Span::at(first.at))
+            },
+        ),
         Mutation::convicted("cp", "a server skips a name, and shows later ones", |real, edit| {
-            let early = |grant: &crate::analysis::grants::AckedGrant| grant.acked + 5 * SECOND < real.run_end();
-            let grant =
-                edit.pick(real.names.all().filter(|grant| early(grant) && real.names.may_end_at(grant).is_none()))?;
+            let early = |grant: &crate::analysis::grants::AckedGrant| {
+                grant.acked + 5 * SECOND < real.run_end()
+            };
+            let grant = edit.pick(
+                real.names
+                    .all()
+                    .filter(|grant| early(grant) && real.names.may_end_at(grant).is_none()),
+            )?;
             hide_name(edit, grant.key, &[1], ALWAYS)
         }),
         Mutation::harmless("cp", "a server stands still for two seconds", |real, edit| {
-            let seen = edit.pick(real.views.iter().filter(|seen| real.faults.before_first(seen.at + SECOND)))?;
+            let seen = edit.pick(
+                real.views.iter().filter(|seen| real.faults.before_first(seen.at + SECOND)),
+            )?;
             let later = edit.views(Span { from: seen.at, to: seen.at + 2 * SECOND });
             later.filter(|view| view.node == seen.node).for_each(|view| *view = seen.view.clone());
             Some(String::new())

@@ -20,7 +20,10 @@ use crate::run::history::{EndResult, KeepAliveResult, ObjectKey, Operation, Regi
 pub const PROMISE: Promise = Promise {
     id: "no-early-expiry",
     title: "No lease ends before its time",
-    rule: "A lease and its entries last for the time to live after the sending of the last answered keep-alive. Until then no answer, event or view says otherwise. Without consensus, a server need only know the keep-alives that it answered itself, unless no fault was in the way.",
+    rule: "A lease and its entries last for the time to live after the sending of the last \
+        answered keep-alive. Until then no answer, event or view says otherwise. Without \
+        consensus, a server need only know the keep-alives that it answered itself, unless no \
+        fault was in the way.",
     case: ("lease", "leases"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_lives,
@@ -50,8 +53,11 @@ fn judge(timeline: &Timeline) -> Judgement {
     for lease in leased::all(timeline).values() {
         let mut looks: Vec<Look> = answers(lease).chain(events(lease)).collect();
         for leased in &lease.grants {
-            let of_entry =
-                views(timeline, &horizons, leased).into_iter().chain(reads(timeline, &by_key[&leased.key()], leased));
+            let of_entry = views(timeline, &horizons, leased).into_iter().chain(reads(
+                timeline,
+                &by_key[&leased.key()],
+                leased,
+            ));
             looks.extend(of_entry.filter(|look| look.span.to < leased.given_up));
         }
         looks.sort_by_key(|look| look.span.to);
@@ -61,7 +67,9 @@ fn judge(timeline: &Timeline) -> Judgement {
             let Some(proof) = lease.must_live(look.node, look.span) else { continue };
             is_case = true;
             if let Some(end) = &look.end {
-                found.entry(look.key).or_insert_with(|| violation(timeline, lease, look, end, proof));
+                found
+                    .entry(look.key)
+                    .or_insert_with(|| violation(timeline, lease, look, end, proof));
             }
         }
         judgement.cases += usize::from(is_case);
@@ -70,7 +78,13 @@ fn judge(timeline: &Timeline) -> Judgement {
     judgement
 }
 
-fn violation(timeline: &Timeline, lease: &UsedLease, look: &Look, end: &str, proof: usize) -> Violation {
+fn violation(
+    timeline: &Timeline,
+    lease: &UsedLease,
+    look: &Look,
+    end: &str,
+    proof: usize,
+) -> Violation {
     let span = Span { from: timeline.ops[proof].invoked, to: look.span.to };
     let at = seconds(span.to);
     let id = lease.id;
@@ -96,15 +110,27 @@ fn answers<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
                 | Operation::Revoke { result: Some(EndResult::Before), .. }
         );
         let node = op.node.filter(|_| !is_final);
-        Some(Look { key: lease.key_of(op), span: op.span(), node, call: Some(*call), granted_by: None, end })
+        Some(Look {
+            key: lease.key_of(op),
+            span: op.span(),
+            node,
+            call: Some(*call),
+            granted_by: None,
+            end,
+        })
     })
 }
 
 fn events<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
     lease.expiries.iter().map(|(event, change)| {
         let key = key_of(change);
-        let end = Some(format!("server {} told a watcher of an expiry", event.node.unwrap_or_default()));
-        let granted_by = lease.grants.iter().find(|leased| leased.grant.key == key).map(|leased| leased.grant.op);
+        let end =
+            Some(format!("server {} told a watcher of an expiry", event.node.unwrap_or_default()));
+        let granted_by = lease
+            .grants
+            .iter()
+            .find(|leased| leased.grant.key == key)
+            .map(|leased| leased.grant.op);
         Look { key, span: Span::at(event.time), node: event.node, call: None, granted_by, end }
     })
 }
@@ -117,7 +143,8 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
         let race = grant.invoked.saturating_sub(ns(timeline.run.bounds.confirmation));
         let rivals = timeline.names.of(grant.key).iter().filter(|rival| rival.owner != grant.owner);
         let unanswered = timeline.names.unanswered(grant.key).map(|rival| rival.span.from);
-        let mut asked = rivals.filter(|rival| rival.acked >= race).map(|rival| rival.invoked).chain(unanswered);
+        let mut asked =
+            rivals.filter(|rival| rival.acked >= race).map(|rival| rival.invoked).chain(unanswered);
         asked.any(|invoked| invoked < until) || !is_calm(timeline, Span { from: race, to: until })
     };
     let mut looks = Vec::new();
@@ -144,12 +171,18 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
 fn reads<'t>(timeline: &Timeline, calls: &[usize], leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
     let grant = leased.grant;
     let promises = timeline.run.promises;
-    let later = calls.iter().map(|call| (*call, &timeline.ops[*call])).filter(|(_, op)| op.invoked > grant.acked);
-    let ordered =
-        later.filter(|(_, op)| if op.operation.is_read() { promises.linearizable } else { promises.one_order });
+    let later = calls
+        .iter()
+        .map(|call| (*call, &timeline.ops[*call]))
+        .filter(|(_, op)| op.invoked > grant.acked);
+    let ordered = later.filter(|(_, op)| {
+        if op.operation.is_read() { promises.linearizable } else { promises.one_order }
+    });
     let looks = ordered.filter_map(|(call, op)| {
         let is_there = match op.operation {
-            Operation::Whereis { result: Some(found), .. } => found.token.as_deref() == Some(grant.token),
+            Operation::Whereis { result: Some(found), .. } => {
+                found.token.as_deref() == Some(grant.token)
+            }
             Operation::Members { result: Some(found), .. } => found.members.contains(grant.owner),
             Operation::Register { result: Some(result), .. } => result.token()? == grant.token,
             Operation::Renew { token, result: Some(result), .. } if token == grant.token => {
@@ -158,7 +191,14 @@ fn reads<'t>(timeline: &Timeline, calls: &[usize], leased: &LeasedGrant<'t>) -> 
             _ => return None,
         };
         let end = (!is_there).then(|| format!("{} was gone when {}", grant.owner, answered(op)));
-        Some(Look { key: grant.key, span: op.span(), node: None, call: Some(call), granted_by: Some(grant.op), end })
+        Some(Look {
+            key: grant.key,
+            span: op.span(),
+            node: None,
+            call: Some(call),
+            granted_by: Some(grant.op),
+            end,
+        })
     });
     looks.collect()
 }
@@ -169,21 +209,32 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
     use crate::promises::mutations::{Edit, MS, Mutation};
-    use crate::run::history::{JoinResult, KeepAliveResult, Operation, Process, RegisterResult, View};
+    use crate::run::history::{
+        JoinResult, KeepAliveResult, Operation, Process, RegisterResult, View,
+    };
     use crate::run::leases::LeaseHistory;
     use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
     pub type Leased<'a> = (&'a AckedGrant<'a>, &'a LeaseHistory);
 
     /// Returns the names or memberships that nothing but the expiry of their leases has ended.
-    pub fn all_that_ran_out<'a>(real: &'a Timeline, of_group: bool) -> impl Iterator<Item = Leased<'a>> {
+    pub fn all_that_ran_out<'a>(
+        real: &'a Timeline,
+        of_group: bool,
+    ) -> impl Iterator<Item = Leased<'a>> {
         let grants = if of_group { &real.groups } else { &real.names };
         let leased = grants.all().filter_map(|grant| Some((grant, real.leases.get(grant.lease?)?)));
         leased.filter(move |(grant, lease)| {
-            let is_alone = grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1;
-            let is_kept = grants.given_up_at(grant).is_none_or(|at| at >= lease.due()) && lease.revoked.is_none();
+            let is_alone =
+                grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1;
+            let is_kept = grants.given_up_at(grant).is_none_or(|at| at >= lease.due())
+                && lease.revoked.is_none();
             let is_plain = lease.doubtful.is_empty() && lease.certain().len() == 1 && grant.fresh;
-            is_alone && is_kept && is_plain && grant.acked + 100 * MS < lease.due() && lease.due() < real.run_end()
+            is_alone
+                && is_kept
+                && is_plain
+                && grant.acked + 100 * MS < lease.due()
+                && lease.due() < real.run_end()
         })
     }
 
@@ -196,20 +247,38 @@ pub mod tests {
     }
 
     pub fn join(lease: &str, no_lease: bool) -> Operation {
-        let result = Some(JoinResult { token: "0".into(), new: !no_lease, no_lease, revision: None });
-        Operation::Join { group: "new-group".into(), member: lease.into(), lease: Some(lease.into()), result }
+        let result =
+            Some(JoinResult { token: "0".into(), new: !no_lease, no_lease, revision: None });
+        Operation::Join {
+            group: "new-group".into(),
+            member: lease.into(),
+            lease: Some(lease.into()),
+            result,
+        }
     }
 
     /// Lets a new owner be granted the name of a grant.
-    pub fn grant_to_rival(edit: &mut Edit, grant: &AckedGrant, at: u64, token: &str) -> Option<String> {
+    pub fn grant_to_rival(
+        edit: &mut Edit,
+        grant: &AckedGrant,
+        at: u64,
+        token: &str,
+    ) -> Option<String> {
         let name = grant.key.to_owned();
         let result = Some(RegisterResult::Granted { token: token.to_owned() });
-        edit.call(at, 1, Operation::Register { name, owner: "rival".to_owned(), lease: None, result });
+        edit.call(
+            at,
+            1,
+            Operation::Register { name, owner: "rival".to_owned(), lease: None, result },
+        );
         Some(grant.key.into())
     }
 
     /// Chooses a grant just after its answer, while its node still has the time of the creation.
-    fn young<'a>(real: &'a Timeline, edit: &mut Edit) -> Option<(&'a AckedGrant<'a>, &'a str, u64)> {
+    fn young<'a>(
+        real: &'a Timeline,
+        edit: &mut Edit,
+    ) -> Option<(&'a AckedGrant<'a>, &'a str, u64)> {
         let is_young = |(grant, lease): &Leased| {
             let life = Span { from: lease.proofs[0].sent, to: grant.acked + MS };
             life.len() < lease.ttl_ns / 2 && !real.faults.stopped_within(grant.node.unwrap(), life)
@@ -218,9 +287,15 @@ pub mod tests {
         Some((grant, grant.lease?, grant.acked + MS))
     }
 
-    fn answer(real: &Timeline, edit: &mut Edit, result: KeepAliveResult, is_home: bool) -> Option<String> {
+    fn answer(
+        real: &Timeline,
+        edit: &mut Edit,
+        result: KeepAliveResult,
+        is_home: bool,
+    ) -> Option<String> {
         let (grant, lease, at) = young(real, edit)?;
-        let node = real.run.header.nodes.iter().find(|node| (grant.node == Some(**node)) == is_home)?;
+        let node =
+            real.run.header.nodes.iter().find(|node| (grant.node == Some(**node)) == is_home)?;
         edit.call(at, *node, keep_alive(lease, result));
         Some(lease.into())
     }
@@ -228,7 +303,8 @@ pub mod tests {
     fn expiry_event(edit: &mut Edit, grant: &AckedGrant, at: u64) -> Option<String> {
         let key = grant.key.into();
         let lease = grant.lease.map(Into::into);
-        let changes = vec![WatchedChange { key, lease, ..WatchedChange::of_kind(ChangeKind::Expired) }];
+        let changes =
+            vec![WatchedChange { key, lease, ..WatchedChange::of_kind(ChangeKind::Expired) }];
         let event = Operation::Watched(WatcherEvent::Change { revision: None, changes });
         edit.add(at, Process::Watcher(0), grant.node, event);
         Some(grant.key.into())
@@ -237,19 +313,28 @@ pub mod tests {
     /// Removes an entry from the views of its node, while that node's own keep-alives hold it.
     fn vanish(real: &Timeline, edit: &mut Edit, of_group: bool) -> Option<String> {
         let places = all_that_ran_out(real, of_group).filter_map(|(grant, lease)| {
-            let life = Span { from: lease.proofs[0].sent, to: lease.proofs[0].sent + lease.ttl_ns - 2 * MS };
+            let life = Span {
+                from: lease.proofs[0].sent,
+                to: lease.proofs[0].sent + lease.ttl_ns - 2 * MS,
+            };
             let shows = |view: &View| match of_group {
-                true => view.groups.get(grant.key).is_some_and(|members| members.contains(grant.owner)),
+                true => {
+                    view.groups.get(grant.key).is_some_and(|members| members.contains(grant.owner))
+                }
                 false => view.names.get(grant.key).is_some_and(|(owner, _)| owner == grant.owner),
             };
-            let mut views =
-                real.views_from(grant.acked).filter(|seen| Some(seen.node) == grant.node && shows(seen.view));
-            let second =
-                views.nth(1).filter(|seen| seen.at < life.to && !real.faults.stopped_within(seen.node, life))?;
+            let mut views = real
+                .views_from(grant.acked)
+                .filter(|seen| Some(seen.node) == grant.node && shows(seen.view));
+            let second = views
+                .nth(1)
+                .filter(|seen| seen.at < life.to && !real.faults.stopped_within(seen.node, life))?;
             Some((grant, second))
         });
         let (grant, seen) = edit.pick(places)?;
-        for view in edit.views(Span { from: seen.at, to: u64::MAX }).filter(|view| view.node == seen.node) {
+        for view in
+            edit.views(Span { from: seen.at, to: u64::MAX }).filter(|view| view.node == seen.node)
+        {
             view.names.remove(grant.key);
             view.groups.remove(grant.key);
         }
@@ -260,9 +345,11 @@ pub mod tests {
         Mutation::convicted("cp,ap", "any node says that a live lease has ended", |real, edit| {
             answer(real, edit, KeepAliveResult::Ended, false)
         }),
-        Mutation::convicted("cp,ap", "a node does not know the lease that it has created", |real, edit| {
-            answer(real, edit, KeepAliveResult::Unknown, true)
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a node does not know the lease that it has created",
+            |real, edit| answer(real, edit, KeepAliveResult::Unknown, true),
+        ),
         Mutation::convicted("cp", "another node does not know a new lease", |real, edit| {
             answer(real, edit, KeepAliveResult::Unknown, false)
         }),
@@ -275,22 +362,35 @@ pub mod tests {
             let (grant, _, at) = young(real, edit)?;
             expiry_event(edit, grant, at)
         }),
-        Mutation::convicted("cp,ap", "a member vanishes from the views", |real, edit| vanish(real, edit, true)),
-        Mutation::convicted("cp", "a name vanishes from the views", |real, edit| vanish(real, edit, false)),
-        Mutation::convicted("cp", "a rival gets the name just before the lease is due", |real, edit| {
-            let (grant, lease) = ran_out(real, edit, false)?;
-            grant_to_rival(edit, grant, lease.due() - 2 * MS, "0")
+        Mutation::convicted("cp,ap", "a member vanishes from the views", |real, edit| {
+            vanish(real, edit, true)
         }),
+        Mutation::convicted("cp", "a name vanishes from the views", |real, edit| {
+            vanish(real, edit, false)
+        }),
+        Mutation::convicted(
+            "cp",
+            "a rival gets the name just before the lease is due",
+            |real, edit| {
+                let (grant, lease) = ran_out(real, edit, false)?;
+                grant_to_rival(edit, grant, lease.due() - 2 * MS, "0")
+            },
+        ),
         Mutation::harmless("cp", "a rival gets the name when the lease is due", |real, edit| {
             let (grant, lease) = ran_out(real, edit, false)?;
             grant_to_rival(edit, grant, lease.due(), "0")
         }),
-        Mutation::harmless("cp,ap", "a watcher is told of an expiry when it is due", |real, edit| {
-            let (grant, lease) = ran_out(real, edit, true)?;
-            expiry_event(edit, grant, lease.due())
-        }),
+        Mutation::harmless(
+            "cp,ap",
+            "a watcher is told of an expiry when it is due",
+            |real, edit| {
+                let (grant, lease) = ran_out(real, edit, true)?;
+                expiry_event(edit, grant, lease.due())
+            },
+        ),
         Mutation::harmless("ap", "another node has not heard of a new lease", |real, edit| {
-            let (id, lease) = edit.pick(real.leases.iter().filter(|(_, lease)| !lease.proofs.is_empty()))?;
+            let (id, lease) =
+                edit.pick(real.leases.iter().filter(|(_, lease)| !lease.proofs.is_empty()))?;
             let home = real.run.events[lease.created_at].node;
             let other = real.run.header.nodes.iter().find(|node| home != Some(**node))?;
             edit.call(lease.proofs[0].acked + MS, *other, keep_alive(id, KeepAliveResult::Unknown));

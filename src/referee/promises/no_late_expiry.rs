@@ -21,7 +21,11 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "no-late-expiry",
     title: "Leases end in time",
-    rule: "A second after its time to live, a lease and its entries are gone from every answer, view and watch that shows so late a state. The time counts from the last keep-alive, answered or not. With consensus it begins again with each leader, and after a loss of quorum. Without, it counts from the death of a server that had a keep-alive, or from the cut that hides that server, and is one second longer then.",
+    rule: "A second after its time to live, a lease and its entries are gone from every answer, \
+        view and watch that shows so late a state. The time counts from the last keep-alive, \
+        answered or not. With consensus it begins again with each leader, and after a loss of \
+        quorum. Without, it counts from the death of a server that had a keep-alive, or from the \
+        cut that hides that server, and is one second longer then.",
     case: ("lease that ran out", "leases that ran out"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
@@ -49,8 +53,11 @@ fn judge(timeline: &Timeline) -> Judgement {
     let propagation = Propagation::of(timeline);
     let mut due = BTreeMap::new();
     for (id, lease) in &leases {
-        let timers = (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
-        let deadline = timers.as_ref().map_or_else(|| deadline(timeline, lease, &elections), LeaseTimers::deadline);
+        let timers =
+            (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
+        let deadline = timers
+            .as_ref()
+            .map_or_else(|| deadline(timeline, lease, &elections), LeaseTimers::deadline);
         let mut lease = DueLease { lease, deadline, is_seen: false, found: BTreeMap::new() };
         check_views(timeline, &horizons, timers.as_ref(), &mut lease);
         due.insert(*id, lease);
@@ -68,8 +75,10 @@ fn judge(timeline: &Timeline) -> Judgement {
         unseen += usize::from(ran_out && !is_seen);
         judgement.violations.extend(found.into_values());
     }
-    judgement.note = (unseen > 0).then(|| format!("left out: {} not seen after the deadline", plural(unseen, "lease")));
-    judgement.no_occasion = Some("the run and its faults left no lease the time to run out".to_owned());
+    judgement.note = (unseen > 0)
+        .then(|| format!("left out: {} not seen after the deadline", plural(unseen, "lease")));
+    judgement.no_occasion =
+        Some("the run and its faults left no lease the time to run out".to_owned());
     judgement
 }
 
@@ -81,7 +90,12 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
     for seen in &timeline.views {
         let is_news = named.insert(seen.node, seen.view.leader) != Some(seen.view.leader);
         // A node that returns learns of the present leader. That is no election.
-        if is_news && seen.view.leader.is_some_and(|new| leader.replace(new) != Some(new) || new == seen.node) {
+        if is_news
+            && seen
+                .view
+                .leader
+                .is_some_and(|new| leader.replace(new) != Some(new) || new == seen.node)
+        {
             spans.push(Span { from: seen.from.saturating_sub(ELECTION_NS), to: seen.at });
         }
     }
@@ -115,7 +129,9 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
             _ => {}
         }
     }
-    spans.extend(timeline.stalls.all().iter().filter(|stall| stall.to > last && stall.len() > ELECTION_NS));
+    spans.extend(
+        timeline.stalls.all().iter().filter(|stall| stall.to > last && stall.len() > ELECTION_NS),
+    );
     spans
 }
 
@@ -126,44 +142,81 @@ fn deadline(timeline: &Timeline, lease: &UsedLease, elections: &[Span]) -> u64 {
     restarts.sort_unstable();
     let after = |since: u64| timeline.stalls.after(since, lease.history.ttl_ns + EXPIRY_DELAY_NS);
     let created = lease.calls.first().map_or(0, |(_, op)| op.invoked);
-    restarts.iter().fold(after(created), |end, span| if span.from <= end { end.max(after(span.to)) } else { end })
+    restarts.iter().fold(after(created), |end, span| {
+        if span.from <= end { end.max(after(span.to)) } else { end }
+    })
 }
 
 impl<'t> DueLease<'t> {
     /// Notes that something showed the lease or its entry at `at`. `how` is a clause.
-    fn convict(&mut self, timeline: &Timeline, key: &'t str, how: String, at: u64, call: Option<usize>) {
+    fn convict(
+        &mut self,
+        timeline: &Timeline,
+        key: &'t str,
+        how: String,
+        at: u64,
+        call: Option<usize>,
+    ) {
         let lease = self.lease;
         let proof = self.lease.last_proof(self.deadline);
         let since = proof.map_or(0, |proof| timeline.ops[proof].invoked);
         let id = lease.id;
         let ttl = ms(lease.history.ttl_ns);
         let deadline = seconds(self.deadline);
-        let text = format!("{how} at {}, but lease {id} of {ttl:.0} ms had to end by {deadline}", seconds(at));
-        let made = lease.grants.iter().filter(|leased| leased.grant.key == key).map(|leased| leased.grant.op);
-        let violation = Violation::new(key, text, Span { from: since, to: at }, made.chain(proof).chain(call));
+        let text = format!(
+            "{how} at {}, but lease {id} of {ttl:.0} ms had to end by {deadline}",
+            seconds(at)
+        );
+        let made = lease
+            .grants
+            .iter()
+            .filter(|leased| leased.grant.key == key)
+            .map(|leased| leased.grant.op);
+        let violation =
+            Violation::new(key, text, Span { from: since, to: at }, made.chain(proof).chain(call));
         self.found.entry(key).or_insert(Violation { culprit: call, ..violation });
     }
 }
 
 /// Checks each node's first view of the state after the deadline.
-fn check_views(timeline: &Timeline, horizons: &Horizons, timers: Option<&LeaseTimers>, due: &mut DueLease) {
+fn check_views(
+    timeline: &Timeline,
+    horizons: &Horizons,
+    timers: Option<&LeaseTimers>,
+    due: &mut DueLease,
+) {
     let lease = due.lease;
     let deadline = due.deadline;
     let is_late = |view: &&DatedView| match timers {
         None => view.includes.values().any(|time| *time > deadline),
-        Some(timers) => {
-            timers.are_over(view.seen.node, Span { from: view.seen.from, to: view.seen.at }, Some(view), None)
-        }
+        Some(timers) => timers.are_over(
+            view.seen.node,
+            Span { from: view.seen.from, to: view.seen.at },
+            Some(view),
+            None,
+        ),
     };
-    for seen in horizons.after(deadline).filter_map(|views| views.iter().find(is_late)).map(|view| view.seen) {
+    for seen in horizons
+        .after(deadline)
+        .filter_map(|views| views.iter().find(is_late))
+        .map(|view| view.seen)
+    {
         due.is_seen = true;
         for (slot, owner) in entries(lease) {
             let is_shown = match slot.member {
-                Some(member) => seen.view.groups.get(slot.key).is_some_and(|members| members.contains(member)),
+                Some(member) => {
+                    seen.view.groups.get(slot.key).is_some_and(|members| members.contains(member))
+                }
                 None => seen.view.names.get(slot.key).is_some_and(|(shown, _)| shown == owner),
             };
             if is_shown {
-                due.convict(timeline, slot.key, format!("server {} still showed {owner}", seen.node), seen.at, None);
+                due.convict(
+                    timeline,
+                    slot.key,
+                    format!("server {} still showed {owner}", seen.node),
+                    seen.at,
+                    None,
+                );
             }
         }
     }
@@ -172,7 +225,9 @@ fn check_views(timeline: &Timeline, horizons: &Horizons, timers: Option<&LeaseTi
 /// Returns all that was asked for under the lease, answered or not. No owner has two leases.
 fn entries<'t>(lease: &UsedLease<'t>) -> BTreeSet<(WatchedSlot<'t>, &'t str)> {
     let asked = lease.calls.iter().filter_map(|(_, op)| match op.operation {
-        Operation::Register { name, owner, .. } => Some((WatchedSlot { key: name, member: None }, owner.as_str())),
+        Operation::Register { name, owner, .. } => {
+            Some((WatchedSlot { key: name, member: None }, owner.as_str()))
+        }
         Operation::Join { group, member, .. } => {
             Some((WatchedSlot { key: group, member: Some(member) }, member.as_str()))
         }
@@ -192,19 +247,29 @@ fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLeas
     for (call, op) in timeline.ops.iter().enumerate() {
         let how = || format!("{} answered “{}”", op.server(), op.describe());
         let own = op.operation.lease().and_then(|id| due.get_mut(id));
-        if let Some(due) = own.filter(|due| op.invoked > due.deadline && says_alive(op) == Some(true)) {
+        if let Some(due) =
+            own.filter(|due| op.invoked > due.deadline && says_alive(op) == Some(true))
+        {
             due.convict(timeline, due.lease.key_of(op), how(), op.span().to, Some(call));
         }
         let shown: Vec<&str> = match op.operation {
             operation if operation.is_read() && !timeline.run.promises.linearizable => continue,
-            Operation::Whereis { result: Some(found), .. } => found.owner.as_deref().into_iter().collect(),
-            Operation::Members { result: Some(found), .. } => found.members.iter().map(String::as_str).collect(),
-            Operation::Register { result: Some(RegisterResult::Taken { owner, .. }), .. } => vec![owner.as_str()],
+            Operation::Whereis { result: Some(found), .. } => {
+                found.owner.as_deref().into_iter().collect()
+            }
+            Operation::Members { result: Some(found), .. } => {
+                found.members.iter().map(String::as_str).collect()
+            }
+            Operation::Register { result: Some(RegisterResult::Taken { owner, .. }), .. } => {
+                vec![owner.as_str()]
+            }
             _ => continue,
         };
         let key = op.key().as_str();
         for (owner, id) in by_key.get(key).into_iter().flatten() {
-            let Some(due) = due.get_mut(id).filter(|due| op.invoked > due.deadline) else { continue };
+            let Some(due) = due.get_mut(id).filter(|due| op.invoked > due.deadline) else {
+                continue;
+            };
             due.is_seen = true;
             if shown.contains(owner) {
                 due.convict(timeline, key, how(), op.span().to, Some(call));
@@ -236,10 +301,17 @@ fn check_watchers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLea
                 }
                 let grant = grants.get(&(change.key.as_str(), change.token.as_str()));
                 includes = grant.map_or(0, |grant| grant.invoked).max(includes);
-                standing.extend(change.lease.as_deref().map(|id| (WatchedSlot::of(change), (id, &change.owner))));
+                standing.extend(
+                    change
+                        .lease
+                        .as_deref()
+                        .map(|id| (WatchedSlot::of(change), (id, &change.owner))),
+                );
             }
             standing.retain(|slot, (id, owner)| {
-                let Some(due) = due.get_mut(*id).filter(|due| includes > due.deadline) else { return true };
+                let Some(due) = due.get_mut(*id).filter(|due| includes > due.deadline) else {
+                    return true;
+                };
                 due.convict(
                     timeline,
                     slot.key,
@@ -264,12 +336,17 @@ pub mod tests {
     use crate::run::history::{EventKind, KeepAliveResult, Operation, View};
 
     /// Chooses an entry whose lease ran out long before the last call. Returns the time since.
-    fn overdue<'a>(real: &'a Timeline, edit: &mut Edit, of_group: bool) -> Option<(&'a AckedGrant<'a>, Span)> {
+    fn overdue<'a>(
+        real: &'a Timeline,
+        edit: &mut Edit,
+        of_group: bool,
+    ) -> Option<(&'a AckedGrant<'a>, Span)> {
         let last_call = real.names.all().map(|grant| grant.invoked).max()?;
         let places = all_that_ran_out(real, of_group).map(|(grant, lease)| (grant, lease.due()));
         let (grant, due) = edit.pick(places.filter(|(grant, due)| {
             let life = Span { from: grant.invoked, to: due + 2 * SECOND };
-            let is_killed = real.faults.felt().any(|fault| fault.kills() && fault.felt(life.to).touches(life));
+            let is_killed =
+                real.faults.felt().any(|fault| fault.kills() && fault.felt(life.to).touches(life));
             due + 5 * SECOND < last_call && !is_killed
         }))?;
         Some((grant, Span { from: due, to: u64::MAX }))
@@ -277,8 +354,12 @@ pub mod tests {
 
     fn show(view: &mut View, grant: &AckedGrant, of_group: bool) {
         match of_group {
-            true => drop(view.groups.entry(grant.key.into()).or_default().insert(grant.owner.into())),
-            false => drop(view.names.insert(grant.key.into(), (grant.owner.into(), grant.token.into()))),
+            true => {
+                view.groups.entry(grant.key.into()).or_default().insert(grant.owner.into());
+            }
+            false => {
+                view.names.insert(grant.key.into(), (grant.owner.into(), grant.token.into()));
+            }
         }
     }
 
@@ -292,38 +373,59 @@ pub mod tests {
     /// most leases ran out: an election can excuse some of them.
     fn linger(real: &Timeline, edit: &mut Edit, time: u64) -> Option<String> {
         for (grant, lease) in all_that_ran_out(real, true) {
-            edit.views(Span { from: lease.due(), to: lease.due() + time }).for_each(|view| show(view, grant, true));
+            edit.views(Span { from: lease.due(), to: lease.due() + time })
+                .for_each(|view| show(view, grant, true));
         }
         let groups = || all_that_ran_out(real, true).map(|(grant, _)| grant.key);
         groups().max_by_key(|group| groups().filter(|other| other == group).count()).map(Into::into)
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a name stays in the views", |real, edit| stay(real, edit, false)),
-        Mutation::convicted("cp,ap", "a member stays in the views", |real, edit| stay(real, edit, true)),
-        Mutation::convicted("cp,ap", "members stay two seconds too long", |real, edit| linger(real, edit, 3 * SECOND)),
+        Mutation::convicted("cp,ap", "a name stays in the views", |real, edit| {
+            stay(real, edit, false)
+        }),
+        Mutation::convicted("cp,ap", "a member stays in the views", |real, edit| {
+            stay(real, edit, true)
+        }),
+        Mutation::convicted("cp,ap", "members stay two seconds too long", |real, edit| {
+            linger(real, edit, 3 * SECOND)
+        }),
         Mutation::convicted("cp", "no watcher gets an expiry", |real, edit| {
             let (grant, _) = overdue(real, edit, true)?;
             drop_changes(edit, None, |change| change.kind.is_expiry());
             Some(grant.key.into())
         }),
-        Mutation::convicted("cp", "a keep-alive finds a lease alive long after its time", |real, edit| {
-            let (grant, _) = overdue(real, edit, true)?;
-            let alive = KeepAliveResult::Alive { lost: Vec::new(), digest: None };
-            edit.call(real.run_end(), 1, keep_alive(grant.lease?, alive));
-            grant.lease.map(Into::into)
+        Mutation::convicted(
+            "cp",
+            "a keep-alive finds a lease alive long after its time",
+            |real, edit| {
+                let (grant, _) = overdue(real, edit, true)?;
+                let alive = KeepAliveResult::Alive { lost: Vec::new(), digest: None };
+                edit.call(real.run_end(), 1, keep_alive(grant.lease?, alive));
+                grant.lease.map(Into::into)
+            },
+        ),
+        Mutation::harmless("cp,ap", "members stay for the allowed second", |real, edit| {
+            linger(real, edit, SECOND)
         }),
-        Mutation::harmless("cp,ap", "members stay for the allowed second", |real, edit| linger(real, edit, SECOND)),
-        Mutation::harmless("cp,ap", "a member stays while keep-alives get no answer", |real, edit| {
-            let (grant, after) = overdue(real, edit, true)?;
-            for at in (after.from..real.run_end()).step_by(SECOND as usize) {
-                let unanswered = Operation::KeepAlive { lease: grant.lease?.into(), seen: Vec::new(), result: None };
-                edit.call(at, 1, unanswered);
-                edit.events.last_mut()?.kind = EventKind::Info;
-            }
-            edit.views(after).for_each(|view| show(view, grant, true));
-            Some(grant.key.into())
-        }),
+        Mutation::harmless(
+            "cp,ap",
+            "a member stays while keep-alives get no answer",
+            |real, edit| {
+                let (grant, after) = overdue(real, edit, true)?;
+                for at in (after.from..real.run_end()).step_by(SECOND as usize) {
+                    let unanswered = Operation::KeepAlive {
+                        lease: grant.lease?.into(),
+                        seen: Vec::new(),
+                        result: None,
+                    };
+                    edit.call(at, 1, unanswered);
+                    edit.events.last_mut()?.kind = EventKind::Info;
+                }
+                edit.views(after).for_each(|view| show(view, grant, true));
+                Some(grant.key.into())
+            },
+        ),
         Mutation::harmless("cp,ap", "a member stays while the machine stalls", |real, edit| {
             let (grant, after) = overdue(real, edit, true)?;
             let stall = Span { from: after.from, to: after.from + 3 * SECOND };
@@ -332,7 +434,9 @@ pub mod tests {
             Some(grant.key.into())
         }),
         Mutation::unknown("cp,ap", "nobody looks after the leases", |_, edit| {
-            edit.remove(|event| event.operation.is_read() || matches!(event.operation, Operation::Register { .. }));
+            edit.remove(|event| {
+                event.operation.is_read() || matches!(event.operation, Operation::Register { .. })
+            });
             Some(String::new())
         }),
     ];

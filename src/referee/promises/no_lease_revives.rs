@@ -14,7 +14,11 @@ use crate::run::history::{EndResult, KeepAliveResult, Operation};
 pub const PROMISE: Promise = Promise {
     id: "no-lease-revives",
     title: "A lease that has ended stays ended",
-    rule: "Once a revocation, a keep-alive or an event has said that a lease is over, no later call finds it alive or gets a grant under it. Without consensus this binds the server that answered the revocation, if it had heard of all keep-alives. And it binds each server at which the lease has run out, even if only because the servers that keep it are dead or cut off.",
+    rule: "Once a revocation, a keep-alive or an event has said that a lease is over, no later \
+        call finds it alive or gets a grant under it. Without consensus this binds the server that \
+        answered the revocation, if it had heard of all keep-alives. And it binds each server at \
+        which the lease has run out, even if only because the servers that keep it are dead or cut \
+        off.",
     case: ("call under an ended lease", "calls under ended leases"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
@@ -27,44 +31,59 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut judgement = Judgement::default();
     let mut excused = 0;
     for lease in leased::all(timeline).values() {
-        let timers = (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
+        let timers =
+            (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
         let answered = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
         // Without one order, a node reports an expiry while another one may still have a timer.
-        let reported = lease.expiries.first().map(|(event, _)| event.time).filter(|_| timeline.one_order());
-        let ended = answered.map(|(_, end)| end.span().to).into_iter().chain(reported).min().unwrap_or(u64::MAX);
+        let reported =
+            lease.expiries.first().map(|(event, _)| event.time).filter(|_| timeline.one_order());
+        let ended = answered
+            .map(|(_, end)| end.span().to)
+            .into_iter()
+            .chain(reported)
+            .min()
+            .unwrap_or(u64::MAX);
         let answered = answered.filter(|(_, end)| end.span().to == ended);
         for (call, op) in &lease.calls {
             let Some(is_alive) = says_alive(op) else { continue };
             let is_bound = |(_, end)| binds(timeline, &horizons, lease, end, op);
-            let (before, from, cause) =
-                if op.invoked > ended && (timeline.one_order() || answered.is_some_and(is_bound)) {
-                    let before = match answered {
-                        Some((_, end)) => format!("{} had answered “{}”", end.server(), end.describe()),
-                        None => "a watcher had got the lease's expiry".to_owned(),
-                    };
-                    (before, ended, answered.map(|(end, _)| end))
-                } else if let Some(proof) = lease.last_proof(op.invoked)
-                    && timers.as_ref().is_some_and(|timers| has_run_out(timers, &horizons, *call, op))
-                {
-                    let before = "the lease had run out there. It was last kept alive".to_owned();
-                    (before, timeline.ops[proof].invoked, Some(proof))
-                } else {
-                    excused += usize::from(op.invoked > ended);
-                    continue;
+            let (before, from, cause) = if op.invoked > ended
+                && (timeline.one_order() || answered.is_some_and(is_bound))
+            {
+                let before = match answered {
+                    Some((_, end)) => format!("{} had answered “{}”", end.server(), end.describe()),
+                    None => "a watcher had got the lease's expiry".to_owned(),
                 };
+                (before, ended, answered.map(|(end, _)| end))
+            } else if let Some(proof) = lease.last_proof(op.invoked)
+                && timers.as_ref().is_some_and(|timers| has_run_out(timers, &horizons, *call, op))
+            {
+                let before = "the lease had run out there. It was last kept alive".to_owned();
+                (before, timeline.ops[proof].invoked, Some(proof))
+            } else {
+                excused += usize::from(op.invoked > ended);
+                continue;
+            };
             judgement.add(is_alive.then(|| {
                 let server = op.server();
                 let answer = op.describe();
                 let at = seconds(op.span().to);
-                let text = format!("{server} answered “{answer}” at {at}, but {before} at {}", seconds(from));
+                let text = format!(
+                    "{server} answered “{answer}” at {at}, but {before} at {}",
+                    seconds(from)
+                );
                 let span = Span { from, to: op.span().to };
                 let calls = cause.into_iter().chain([*call]);
-                Violation { culprit: Some(*call), ..Violation::new(lease.key_of(op), text, span, calls) }
+                Violation {
+                    culprit: Some(*call),
+                    ..Violation::new(lease.key_of(op), text, span, calls)
+                }
             }));
         }
     }
     judgement.no_occasion = Some("no server that had to know of an end was asked".to_owned());
-    let left_out = || format!("left out: {} that another server's timer may explain", plural(excused, "call"));
+    let left_out =
+        || format!("left out: {} that another server's timer may explain", plural(excused, "call"));
     judgement.note = (excused > 0).then(left_out);
     judgement
 }
@@ -81,21 +100,35 @@ fn says_ended(op: &ClientOp) -> bool {
 /// ends the timers that are only hidden there.
 fn has_run_out(timers: &LeaseTimers, horizons: &Horizons, call: usize, op: &ClientOp) -> bool {
     let node = op.node.filter(|_| !matches!(op.operation, Operation::Revoke { .. }));
-    node.is_some_and(|node| timers.are_over(node, op.span(), horizons.around(node, op.span()).0, Some(call)))
+    node.is_some_and(|node| {
+        timers.are_over(node, op.span(), horizons.around(node, op.span()).0, Some(call))
+    })
 }
 
 /// Returns whether an end binds a later call without one order. A revocation ends the timers that
 /// its node knows (protocol A2). One that arrives later revives the lease.
-fn binds(timeline: &Timeline, horizons: &Horizons, lease: &UsedLease, end: &ClientOp, later: &ClientOp) -> bool {
+fn binds(
+    timeline: &Timeline,
+    horizons: &Horizons,
+    lease: &UsedLease,
+    end: &ClientOp,
+    later: &ClientOp,
+) -> bool {
     let Some(node) = end.node.filter(|node| later.node == Some(*node)) else { return false };
     let (before, _) = horizons.around(node, end.span());
-    let mut earlier = lease.restarts().into_iter().filter(|restart| restart.span.from < later.span().to);
+    let mut earlier =
+        lease.restarts().into_iter().filter(|restart| restart.span.from < later.span().to);
     let knows_all = earlier.all(|restart| {
-        let heard = Span { from: restart.span.from, to: before.map_or(0, |view| view.includes_of(restart.node)) };
+        let heard = Span {
+            from: restart.span.from,
+            to: before.map_or(0, |view| view.includes_of(restart.node)),
+        };
         // A later process's grant does not show that the timers of an earlier one have arrived.
-        restart.node == node || (restart.span.to < heard.to && !was_killed(timeline, restart.node, heard))
+        restart.node == node
+            || (restart.span.to < heard.to && !was_killed(timeline, restart.node, heard))
     });
-    knows_all && !was_killed(timeline, node, Span { from: lease.calls[0].1.invoked, to: later.span().to })
+    knows_all
+        && !was_killed(timeline, node, Span { from: lease.calls[0].1.invoked, to: later.span().to })
 }
 
 #[cfg(test)]
@@ -115,15 +148,23 @@ pub mod tests {
     /// after the answer.
     fn revoke<'a>(real: &'a Timeline, edit: &mut Edit) -> Option<(&'a str, NodeId, NodeId, u64)> {
         let made = real.leases.iter().filter(|(_, lease)| !lease.proofs.is_empty());
-        let made = made.map(|(id, lease)| (*id, real.run.events[lease.created_at].node.unwrap(), lease.proofs[0]));
+        let made = made.map(|(id, lease)| {
+            (*id, real.run.events[lease.created_at].node.unwrap(), lease.proofs[0])
+        });
         let (id, node, proof) = edit.pick(made.filter(|(_, node, proof)| {
             !real.faults.stopped_within(*node, Span { from: proof.sent, to: proof.acked + 10_000 })
         }))?;
         let created = real.leases[id].created_at as u64;
         edit.remove(|event| {
-            event.operation.lease() == Some(id) && event.index != created && event.end_of != Some(created)
+            event.operation.lease() == Some(id)
+                && event.index != created
+                && event.end_of != Some(created)
         });
-        edit.call(proof.acked + 1, node, Operation::Revoke { lease: id.into(), result: Some(EndResult::Now) });
+        edit.call(
+            proof.acked + 1,
+            node,
+            Operation::Revoke { lease: id.into(), result: Some(EndResult::Now) },
+        );
         let other = real.run.header.nodes.iter().find(|other| **other != node)?;
         Some((id, node, *other, proof.acked + 2_000))
     }
@@ -149,32 +190,48 @@ pub mod tests {
             edit.call(at, node, join(lease, false));
             Some("new-group".into())
         }),
-        Mutation::convicted("ap", "a lease is kept alive long after it has run out", |real, edit| {
-            let lease = ran_out(real, edit, true)?.0.lease?;
-            edit.call(real.run_end() + 10 * SECOND, 1, keep_alive(lease, ALIVE));
-            Some(lease.into())
-        }),
+        Mutation::convicted(
+            "ap",
+            "a lease is kept alive long after it has run out",
+            |real, edit| {
+                let lease = ran_out(real, edit, true)?.0.lease?;
+                edit.call(real.run_end() + 10 * SECOND, 1, keep_alive(lease, ALIVE));
+                Some(lease.into())
+            },
+        ),
         Mutation::convicted("cp", "another node keeps a revoked lease alive", keep_elsewhere),
-        Mutation::convicted("cp", "a lease is kept alive after the event of its expiry", |real, edit| {
-            let expiries = real.run.events.iter().filter_map(|event| match &event.operation {
-                Operation::Watched(WatcherEvent::Change { changes, .. }) => {
-                    Some((event.time, changes.iter().find(|change| change.kind.is_expiry())?.lease.as_deref()?))
-                }
-                _ => None,
-            });
-            let (at, lease) = edit.pick(expiries)?;
-            edit.call(at + 1, 1, keep_alive(lease, ALIVE));
-            Some(lease.into())
-        }),
-        Mutation::harmless("ap", "a node that has not heard of the revocation revives the lease", keep_elsewhere),
+        Mutation::convicted(
+            "cp",
+            "a lease is kept alive after the event of its expiry",
+            |real, edit| {
+                let expiries = real.run.events.iter().filter_map(|event| match &event.operation {
+                    Operation::Watched(WatcherEvent::Change { changes, .. }) => Some((
+                        event.time,
+                        changes.iter().find(|change| change.kind.is_expiry())?.lease.as_deref()?,
+                    )),
+                    _ => None,
+                });
+                let (at, lease) = edit.pick(expiries)?;
+                edit.call(at + 1, 1, keep_alive(lease, ALIVE));
+                Some(lease.into())
+            },
+        ),
+        Mutation::harmless(
+            "ap",
+            "a node that has not heard of the revocation revives the lease",
+            keep_elsewhere,
+        ),
         Mutation::harmless("cp,ap", "a revoked lease is not known", |real, edit| {
             let (lease, node, _, at) = revoke(real, edit)?;
             edit.call(at, node, keep_alive(lease, KeepAliveResult::Unknown));
             Some(lease.into())
         }),
         Mutation::unknown("cp,ap", "no lease is used after its creation", |_, edit| {
-            let is_creation = |operation: &Operation| matches!(operation, Operation::CreateLease { .. });
-            edit.remove(|event| event.operation.lease().is_some() && !is_creation(&event.operation));
+            let is_creation =
+                |operation: &Operation| matches!(operation, Operation::CreateLease { .. });
+            edit.remove(|event| {
+                event.operation.lease().is_some() && !is_creation(&event.operation)
+            });
             Some(String::new())
         }),
     ];

@@ -22,7 +22,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         // An empty list cannot break the promise.
         if !list.members.is_empty() {
             judgement.add(list.twice.first().map(|member| {
-                let text = format!("the list at {} has {member} more than once", seconds(op.invoked));
+                let text =
+                    format!("the list at {} has {member} more than once", seconds(op.invoked));
                 Violation::of_call(timeline, call, text, [])
             }));
         }

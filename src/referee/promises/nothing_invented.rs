@@ -11,8 +11,8 @@ use crate::run::history::Operation;
 pub const PROMISE: Promise = Promise {
     id: "nothing-invented",
     title: "Nothing is made up",
-    rule: "Every owner and member in a view or an answer was asked for by a call that had begun and was not refused, \
-           and has the token of that call. No token is given out twice.",
+    rule: "Every owner and member in a view or an answer was asked for by a call that had begun \
+        and was not refused, and has the token of that call. No token is given out twice.",
     case: ("shown grant", "shown grants"),
     applies: |run| run.abilities.has_entries(),
     promised: |_| true,
@@ -64,21 +64,35 @@ fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Sighting) -> Op
     }
     let owner = if let Shown::Holder(owner, _) = seen.shown { Some(owner) } else { entry.member };
     let asks = |operation: &Operation| match (operation, entry.member) {
-        (Operation::Register { name, owner: asker, .. }, None) => name == entry.key && Some(asker.as_str()) == owner,
-        (Operation::Join { group, member, .. }, Some(_)) => group == entry.key && Some(member.as_str()) == owner,
+        (Operation::Register { name, owner: asker, .. }, None) => {
+            name == entry.key && Some(asker.as_str()) == owner
+        }
+        (Operation::Join { group, member, .. }, Some(_)) => {
+            group == entry.key && Some(member.as_str()) == owner
+        }
         _ => false,
     };
     let begun = &timeline.ops[..timeline.ops.partition_point(|op| op.invoked <= look.to)];
-    let asked = (0..begun.len()).rfind(|call| Some(*call) != seen.call && asks(begun[*call].operation));
+    let asked =
+        (0..begun.len()).rfind(|call| Some(*call) != seen.call && asks(begun[*call].operation));
     let why = match asked {
         Some(call) => {
-            format!("no call can have made that grant; the last one that asked was “{}”", begun[call].describe())
+            format!(
+                "no call can have made that grant; the last one that asked was “{}”",
+                begun[call].describe()
+            )
         }
         None => "no call can have made that grant".to_owned(),
     };
     let text = format!("{}, but {why}", entry.report(timeline, seen, look));
-    let span = Span { from: asked.map_or(look.from, |call| begun[call].invoked.min(look.from)), to: look.to };
-    Some(Violation { culprit: seen.call, ..Violation::new(entry.key, text, span, asked.into_iter().chain(seen.call)) })
+    let span = Span {
+        from: asked.map_or(look.from, |call| begun[call].invoked.min(look.from)),
+        to: look.to,
+    };
+    Some(Violation {
+        culprit: seen.call,
+        ..Violation::new(entry.key, text, span, asked.into_iter().chain(seen.call))
+    })
 }
 
 #[cfg(test)]
@@ -95,52 +109,104 @@ pub mod tests {
             edit.unanswer(&real.ops[grant.op], EventKind::Fail);
             Some(grant.key.into())
         }),
-        Mutation::convicted("cp,ap", "a registration is answered with “taken”, and applied", |real, edit| {
-            let grant = stays(real, edit)?;
-            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
-            edit.call(grant.acked + 1, 1, register(grant.key, "intruder", taken));
-            let intruder = AckedGrant { owner: "intruder", token: "999999", ..grant.clone() };
-            show_name(edit, &intruder, &[1], Span { from: grant.acked + 1, to: u64::MAX })
-        }),
-        Mutation::convicted("cp,ap", "one view has a name that nobody has asked for", |real, edit| {
-            let seen = edit.pick(&real.views)?;
-            let grant = edit.pick(real.names.all())?;
-            show_name(edit, &AckedGrant { key: "ghost", ..grant.clone() }, &[seen.node], Span::at(seen.at))
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a registration is answered with “taken”, and applied",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                let taken =
+                    RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+                edit.call(grant.acked + 1, 1, register(grant.key, "intruder", taken));
+                let intruder = AckedGrant { owner: "intruder", token: "999999", ..grant.clone() };
+                show_name(edit, &intruder, &[1], Span { from: grant.acked + 1, to: u64::MAX })
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "one view has a name that nobody has asked for",
+            |real, edit| {
+                let seen = edit.pick(&real.views)?;
+                let grant = edit.pick(real.names.all())?;
+                show_name(
+                    edit,
+                    &AckedGrant { key: "ghost", ..grant.clone() },
+                    &[seen.node],
+                    Span::at(seen.at),
+                )
+            },
+        ),
         Mutation::convicted("cp,ap", "one view has a member that never joined", |real, edit| {
             let seen = edit.pick(&real.views)?;
             let grant = edit.pick(real.groups.all())?;
-            set_member(edit, &AckedGrant { owner: "ghost", ..grant.clone() }, true, &[seen.node], Span::at(seen.at))
+            set_member(
+                edit,
+                &AckedGrant { owner: "ghost", ..grant.clone() },
+                true,
+                &[seen.node],
+                Span::at(seen.at),
+            )
         }),
-        Mutation::convicted("cp,ap", "a lookup has the right owner with another token", |real, edit| {
-            let grant = stays(real, edit)?;
-            edit.call(grant.acked + 1, 1, whereis(grant.key, Some(&AckedGrant { token: "999999", ..grant.clone() })));
-            Some(grant.key.into())
-        }),
-        Mutation::convicted("cp,ap", "a lookup has the right token with another owner", |real, edit| {
-            let grant = stays(real, edit)?;
-            edit.call(grant.acked + 1, 1, whereis(grant.key, Some(&AckedGrant { owner: "intruder", ..grant.clone() })));
-            Some(grant.key.into())
-        }),
-        Mutation::convicted("cp,ap", "a lookup has a grant before it was asked for", |real, edit| {
-            let grant = stays(real, edit)?;
-            edit.call(grant.invoked - 2_000, 1, whereis(grant.key, Some(grant)));
-            Some(grant.key.into())
-        }),
-        Mutation::convicted("cp,ap", "an unregister ends a name that nobody has asked for", |real, edit| {
-            edit.call(real.run_end() / 2, 1, unregister("ghost", None, EndResult::Now));
-            Some("ghost".into())
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a lookup has the right owner with another token",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                edit.call(
+                    grant.acked + 1,
+                    1,
+                    whereis(grant.key, Some(&AckedGrant { token: "999999", ..grant.clone() })),
+                );
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "a lookup has the right token with another owner",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                edit.call(
+                    grant.acked + 1,
+                    1,
+                    whereis(grant.key, Some(&AckedGrant { owner: "intruder", ..grant.clone() })),
+                );
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "a lookup has a grant before it was asked for",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                edit.call(grant.invoked - 2_000, 1, whereis(grant.key, Some(grant)));
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "an unregister ends a name that nobody has asked for",
+            |real, edit| {
+                edit.call(real.run_end() / 2, 1, unregister("ghost", None, EndResult::Now));
+                Some("ghost".into())
+            },
+        ),
         Mutation::convicted("cp,ap", "a token is given out twice", |real, edit| {
             let token = edit.pick(real.names.all())?.token.into();
-            edit.call(real.run_end(), 1, register("twin", "intruder", RegisterResult::Granted { token }));
+            edit.call(
+                real.run_end(),
+                1,
+                register("twin", "intruder", RegisterResult::Granted { token }),
+            );
             Some("twin".into())
         }),
-        Mutation::harmless("cp,ap", "a registration with an unknown outcome is applied", |real, edit| {
-            let grant = stays(real, edit)?;
-            edit.unanswer(&real.ops[grant.op], EventKind::Info);
-            Some(grant.key.into())
-        }),
+        Mutation::harmless(
+            "cp,ap",
+            "a registration with an unknown outcome is applied",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                edit.unanswer(&real.ops[grant.op], EventKind::Info);
+                Some(grant.key.into())
+            },
+        ),
         Mutation::harmless("cp,ap", "a join with an unknown outcome is applied", |real, edit| {
             let grant = edit.pick(real.groups.all().filter(|grant| grant.fresh))?;
             edit.unanswer(&real.ops[grant.op], EventKind::Info);

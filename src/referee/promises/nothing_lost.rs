@@ -16,9 +16,10 @@ use crate::analysis::words::plural;
 pub const PROMISE: Promise = Promise {
     id: "nothing-lost",
     title: "Nothing acknowledged is lost",
-    rule: "A server that has granted or shown a name or a member, or has had the time to learn of it, keeps showing it \
-           in views and answers. Only a call, the lease or a conflict may end that, and in Erlang a lost contact to \
-           the server that made the grant. A server that was restarted has to learn anew.",
+    rule: "A server that has granted or shown a name or a member, or has had the time to learn of \
+        it, keeps showing it in views and answers. Only a call, the lease or a conflict may end \
+        that, and in Erlang a lost contact to the server that made the grant. A server that was \
+        restarted has to learn anew.",
     case: ("grant", "grants"),
     applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.one_order || promises.converges,
@@ -31,7 +32,8 @@ fn judge(timeline: &Timeline) -> Judgement {
     let records = timeline.reports.iter().flat_map(|report| report.records);
     let losers = records.map(|record| (record.name.as_str(), record.loser.0.as_str())).collect();
     let reporters = timeline.reports.iter().map(|report| report.node).collect::<HashSet<_>>();
-    let has_records = timeline.run.promises.records && timeline.core().iter().all(|node| reporters.contains(node));
+    let has_records = timeline.run.promises.records
+        && timeline.core().iter().all(|node| reporters.contains(node));
     let losses = LossFinder { timeline, propagation: &propagation, losers, has_records };
     let mut judgement = Judgement::default();
     let mut unjudged = 0;
@@ -47,7 +49,10 @@ fn judge(timeline: &Timeline) -> Judgement {
         }
     }
     judgement.note = (unjudged > 0).then(|| {
-        format!("not judged: {} that may have ended before a server had to show them again", plural(unjudged, "grant"))
+        format!(
+            "not judged: {} that may have ended before a server had to show them again",
+            plural(unjudged, "grant")
+        )
     });
     judgement
 }
@@ -74,7 +79,9 @@ impl LossFinder<'_> {
                 let excused = match seen.shown {
                     Shown::Somebody => knowledge.excused_from(grant, seen.node, seen.call),
                     Shown::Not(_) | Shown::Ended(_) if !lacks => continue,
-                    _ => *excused.entry(seen.node).or_insert_with(|| knowledge.excused_from(grant, seen.node, None)),
+                    _ => *excused
+                        .entry(seen.node)
+                        .or_insert_with(|| knowledge.excused_from(grant, seen.node, None)),
                 };
                 if look.to >= excused || (is_judged && !lacks) {
                     continue;
@@ -83,7 +90,10 @@ impl LossFinder<'_> {
                     continue;
                 }
                 is_judged = true;
-                if lacks && !knowledge.may_be_behind(grant, at, look) && first.is_none_or(|first| look < first.0) {
+                if lacks
+                    && !knowledge.may_be_behind(grant, at, look)
+                    && first.is_none_or(|first| look < first.0)
+                {
                     first = Some((look, *viewpoint, *known, at));
                 }
             }
@@ -97,9 +107,15 @@ impl LossFinder<'_> {
             let shown = entry.report(self.timeline, seen, look);
             let text = format!("{reason}, yet {shown}, when nothing can have ended {grant_text}");
             let mut calls: Vec<usize> =
-                [Some(entry.grants[grant].call), knowledge.call_of(known), seen.call].into_iter().flatten().collect();
+                [Some(entry.grants[grant].call), knowledge.call_of(known), seen.call]
+                    .into_iter()
+                    .flatten()
+                    .collect();
             calls.dedup();
-            Some(Violation { culprit: seen.call, ..Violation::new(entry.key, text, Span { from, to: look.to }, calls) })
+            Some(Violation {
+                culprit: seen.call,
+                ..Violation::new(entry.key, text, Span { from, to: look.to }, calls)
+            })
         })
     }
 
@@ -107,28 +123,44 @@ impl LossFinder<'_> {
     /// lost, the answer would have been that it had ended before.
     fn was_there_at_its_end(&self, knowledge: &Knowledge, grant: usize) -> bool {
         let Some(token) = knowledge.entry.grants[grant].token else { return false };
-        knowledge.entry.ends.iter().filter(|end| end.acked.is_some() && end.target == EndTarget::Token(token)).any(
-            |end| {
-                let known = knowledge.viewpoint_of(end).and_then(|viewpoint| knowledge.known(grant).get(&viewpoint));
+        knowledge
+            .entry
+            .ends
+            .iter()
+            .filter(|end| end.acked.is_some() && end.target == EndTarget::Token(token))
+            .any(|end| {
+                let known = knowledge
+                    .viewpoint_of(end)
+                    .and_then(|viewpoint| knowledge.known(grant).get(&viewpoint));
                 known.is_some_and(|known| known.at < end.span.from)
                     && end.span.to < knowledge.excused_from(grant, end.node, Some(end.call))
                     && !self.may_have_lost(knowledge, grant, end.node, end.span.to, true)
-            },
-        )
+            })
     }
 
     /// Returns whether the node may have learnt by `at` that the grant has lost a conflict. A loss
     /// leaves a record, so a rival is an excuse without one only if the record may be lost too.
-    fn may_have_lost(&self, knowledge: &Knowledge, grant: usize, node: NodeId, at: u64, is_own: bool) -> bool {
+    fn may_have_lost(
+        &self,
+        knowledge: &Knowledge,
+        grant: usize,
+        node: NodeId,
+        at: u64,
+        is_own: bool,
+    ) -> bool {
         let made = &knowledge.entry.grants[grant];
         let mut rivals = knowledge.rivals(grant, node, at).peekable();
         if rivals.peek().is_none() {
             return false;
         }
-        let keeps = |other: &NodeId| (is_own && *other != node) || self.propagation.kept_until(*other, at) == u64::MAX;
-        let is_record_kept = || self.has_records && self.timeline.run.header.nodes.iter().all(keeps);
+        let keeps = |other: &NodeId| {
+            (is_own && *other != node) || self.propagation.kept_until(*other, at) == u64::MAX
+        };
+        let is_record_kept =
+            || self.has_records && self.timeline.run.header.nodes.iter().all(keeps);
         self.losers.contains(&(knowledge.entry.key, made.owner))
-            || (!is_record_kept() && rivals.any(|rival| !knowledge.is_gone_everywhere(rival, made.span.from)))
+            || (!is_record_kept()
+                && rivals.any(|rival| !knowledge.is_gone_everywhere(rival, made.span.from)))
     }
 }
 
@@ -149,19 +181,26 @@ pub mod tests {
         shows: fn(&View, &AckedGrant) -> bool,
     ) -> Option<(&'t AckedGrant<'t>, &'t Observation<'t>)> {
         let plain = grants.all().filter(|grant| {
-            grant.lease.is_none() && !real.is_recorded_loser(grant) && is_only_of_its_owner(grants, grant)
+            grant.lease.is_none()
+                && !real.is_recorded_loser(grant)
+                && is_only_of_its_owner(grants, grant)
         });
         edit.pick(plain.flat_map(|grant| {
             let until = grants.may_end_at(grant).unwrap_or(u64::MAX);
-            let stood = real.views_from(grant.acked).filter(move |seen| seen.at < until && shows(seen.view, grant));
-            let again =
-                never_killed(real).filter_map(move |node| stood.clone().filter(|seen| seen.node == node).nth(1));
+            let stood = real
+                .views_from(grant.acked)
+                .filter(move |seen| seen.at < until && shows(seen.view, grant));
+            let again = never_killed(real)
+                .filter_map(move |node| stood.clone().filter(|seen| seen.node == node).nth(1));
             again.map(move |seen| (grant, seen))
         }))
     }
 
     /// Chooses a grant, and a time just after its answer at which nothing can have ended it.
-    fn just_granted<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
+    fn just_granted<'t>(
+        real: &'t Timeline<'t>,
+        edit: &mut Edit,
+    ) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
         let stands = |grant: &&AckedGrant| {
             real.names.may_end_at(grant).is_some_and(|end| end > grant.acked + 20 * MS)
                 && grant.lease.is_none()
@@ -173,82 +212,152 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("ap", "a restarted server never gets a name back until the next heal", |real, edit| {
-            let (last, first) = around_restart(real)?;
-            let grant =
-                edit.pick(staying(real).filter(|grant| grant.acked < last.from && is_only_grant(real, grant)))?;
-            hide_name(edit, grant.key, &[first.node], Span { from: first.from, to: real.faults.last_heal()? })
-        }),
-        Mutation::convicted("cp,ap", "one view lacks a name that the view before had", |real, edit| {
-            let (grant, seen) = shown_twice(real, edit, &real.names, shows_name)?;
-            hide_name(edit, grant.key, &[seen.node], Span::at(seen.at))
-        }),
-        Mutation::convicted("cp,ap", "one view lacks a member that the view before had", |real, edit| {
-            let (grant, seen) = shown_twice(real, edit, &real.groups, shows_member)?;
-            set_member(edit, grant, false, &[seen.node], Span::at(seen.at))
-        }),
-        Mutation::convicted("cp,ap", "a name is gone just after its grant, and is unregistered later", |real, edit| {
-            let (grant, node, at) = just_granted(real, edit)?;
-            edit.call(at, node, whereis(grant.key, None));
-            Some(grant.key.into())
-        }),
-        Mutation::convicted("cp,ap", "a server grants a name that it has just granted", |real, edit| {
-            let (grant, node, at) = just_granted(real, edit)?;
-            edit.call(at, node, register(grant.key, "intruder", RegisterResult::Granted { token: "999999".into() }));
-            Some(grant.key.into())
-        }),
-        Mutation::convicted("cp,ap", "a server answers that a grant which stands has ended before", |real, edit| {
-            let (grant, node, at) = just_granted(real, edit)?;
-            edit.call(at, node, unregister(grant.key, Some(grant.token), EndResult::Before));
-            Some(grant.key.into())
-        }),
+        Mutation::convicted(
+            "ap",
+            "a restarted server never gets a name back until the next heal",
+            |real, edit| {
+                let (last, first) = around_restart(real)?;
+                let grant = edit.pick(
+                    staying(real)
+                        .filter(|grant| grant.acked < last.from && is_only_grant(real, grant)),
+                )?;
+                hide_name(
+                    edit,
+                    grant.key,
+                    &[first.node],
+                    Span { from: first.from, to: real.faults.last_heal()? },
+                )
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "one view lacks a name that the view before had",
+            |real, edit| {
+                let (grant, seen) = shown_twice(real, edit, &real.names, shows_name)?;
+                hide_name(edit, grant.key, &[seen.node], Span::at(seen.at))
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "one view lacks a member that the view before had",
+            |real, edit| {
+                let (grant, seen) = shown_twice(real, edit, &real.groups, shows_member)?;
+                set_member(edit, grant, false, &[seen.node], Span::at(seen.at))
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "a name is gone just after its grant, and is unregistered later",
+            |real, edit| {
+                let (grant, node, at) = just_granted(real, edit)?;
+                edit.call(at, node, whereis(grant.key, None));
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "a server grants a name that it has just granted",
+            |real, edit| {
+                let (grant, node, at) = just_granted(real, edit)?;
+                edit.call(
+                    at,
+                    node,
+                    register(
+                        grant.key,
+                        "intruder",
+                        RegisterResult::Granted { token: "999999".into() },
+                    ),
+                );
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "a server answers that a grant which stands has ended before",
+            |real, edit| {
+                let (grant, node, at) = just_granted(real, edit)?;
+                edit.call(at, node, unregister(grant.key, Some(grant.token), EndResult::Before));
+                Some(grant.key.into())
+            },
+        ),
         Mutation::convicted("cp,ap", "a server never learns of a name", |real, edit| {
             let grant = stays(real, edit)?;
             let peer = edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
-            edit.remove(|event| event.node == Some(peer) && event.operation.key().as_str() == grant.key);
+            edit.remove(|event| {
+                event.node == Some(peer) && event.operation.key().as_str() == grant.key
+            });
             watch_longer(real, edit);
             hide_name(edit, grant.key, &[peer], ALWAYS)
         }),
-        Mutation::convicted("cp,ap", "a name under a lease that lives is gone at its own server", |real, edit| {
-            let lives = |grant: &&AckedGrant| {
-                grant.lease.is_some()
-                    && real.faults.before_first(grant.acked + 10 * MS)
-                    && real.names.may_end_at(grant).is_none_or(|end| end > grant.acked + 10 * MS)
-                    && !real.is_recorded_loser(grant)
-            };
-            let grant = edit.pick(real.names.all().filter(lives))?;
-            edit.call(grant.acked + MS, grant.node?, whereis(grant.key, None));
-            Some(grant.key.into())
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a name under a lease that lives is gone at its own server",
+            |real, edit| {
+                let lives = |grant: &&AckedGrant| {
+                    grant.lease.is_some()
+                        && real.faults.before_first(grant.acked + 10 * MS)
+                        && real
+                            .names
+                            .may_end_at(grant)
+                            .is_none_or(|end| end > grant.acked + 10 * MS)
+                        && !real.is_recorded_loser(grant)
+                };
+                let grant = edit.pick(real.names.all().filter(lives))?;
+                edit.call(grant.acked + MS, grant.node?, whereis(grant.key, None));
+                Some(grant.key.into())
+            },
+        ),
         Mutation::convicted(
             "ap",
             "a name is gone, and is unregistered only on the other side of a cut",
             |real, edit| {
                 let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
-                edit.call(cut.from + MS, there, unregister(grant.key, Some(grant.token), EndResult::Now));
+                edit.call(
+                    cut.from + MS,
+                    there,
+                    unregister(grant.key, Some(grant.token), EndResult::Now),
+                );
                 edit.call(cut.from + 2 * MS, here, whereis(grant.key, None));
                 Some(grant.key.into())
             },
         ),
-        Mutation::harmless("cp,ap", "a name is gone after an unregister with an unknown outcome", |real, edit| {
-            let (grant, seen) = shown_twice(real, edit, &real.names, shows_name)?;
-            edit.call(seen.from - MS, seen.node, unregister(grant.key, Some(grant.token), EndResult::Now));
-            edit.events.last_mut()?.kind = EventKind::Info;
-            let asked = edit.events.len() - 2;
-            if let Operation::Unregister { result, .. } = &mut edit.events[asked].operation {
-                *result = None;
-            }
-            hide_name(edit, grant.key, &[seen.node], Span::at(seen.at))
-        }),
-        Mutation::harmless("ap", "a peer does not show a name in the moment of its grant", |real, edit| {
-            let grant = edit.pick(real.names.all().filter(|grant| grant.fresh && is_only_grant(real, grant)))?;
-            let peer = edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
-            let is_other =
-                |event: &crate::run::history::HistoryEvent| event.node == Some(peer) && event.time < grant.acked + MS;
-            edit.remove(|event| is_other(event) && matches!(event.operation, Operation::View(_)));
-            edit.call(grant.acked + 1, peer, whereis(grant.key, None));
-            Some(grant.key.into())
-        }),
+        Mutation::harmless(
+            "cp,ap",
+            "a name is gone after an unregister with an unknown outcome",
+            |real, edit| {
+                let (grant, seen) = shown_twice(real, edit, &real.names, shows_name)?;
+                edit.call(
+                    seen.from - MS,
+                    seen.node,
+                    unregister(grant.key, Some(grant.token), EndResult::Now),
+                );
+                edit.events.last_mut()?.kind = EventKind::Info;
+                let asked = edit.events.len() - 2;
+                if let Operation::Unregister { result, .. } = &mut edit.events[asked].operation {
+                    *result = None;
+                }
+                hide_name(edit, grant.key, &[seen.node], Span::at(seen.at))
+            },
+        ),
+        Mutation::harmless(
+            "ap",
+            "a peer does not show a name in the moment of its grant",
+            |real, edit| {
+                let grant = edit.pick(
+                    real.names.all().filter(|grant| grant.fresh && is_only_grant(real, grant)),
+                )?;
+                let peer =
+                    edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
+                let is_other = |event: &crate::run::history::HistoryEvent| {
+                    event.node == Some(peer) && event.time < grant.acked + MS
+                };
+                edit.remove(|event| {
+                    is_other(event) && matches!(event.operation, Operation::View(_))
+                });
+                edit.call(grant.acked + 1, peer, whereis(grant.key, None));
+                Some(grant.key.into())
+            },
+        ),
         Mutation::harmless("cp,ap", "a restarted server shows nothing at first", |real, edit| {
             let kill = real.faults.felt().find(|fault| fault.kills())?;
             let node = *kill.nodes.first()?;

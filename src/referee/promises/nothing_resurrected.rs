@@ -14,8 +14,9 @@ use crate::analysis::words::{plural, seconds};
 pub const PROMISE: Promise = Promise {
     id: "nothing-resurrected",
     title: "Nothing ended comes back",
-    rule: "A server that has ended a grant, has dropped it, or has had the time to learn of its end, never shows it \
-           again in a view or an answer. A server that was restarted has to learn anew.",
+    rule: "A server that has ended a grant, has dropped it, or has had the time to learn of its \
+        end, never shows it again in a view or an answer. A server that was restarted has to learn \
+        anew.",
     case: ("ended grant", "ended grants"),
     applies: |run| run.abilities.names || run.abilities.leaves,
     promised: |promises| promises.one_order || promises.converges,
@@ -39,7 +40,9 @@ fn judge(timeline: &Timeline) -> Judgement {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         let comebacks = comebacks(&knowledge);
         for grant in 0..entry.grants.len() {
-            let comeback = comebacks.get(&grant).map(|comeback| violation(timeline, &knowledge, grant, comeback));
+            let comeback = comebacks
+                .get(&grant)
+                .map(|comeback| violation(timeline, &knowledge, grant, comeback));
             match comeback.or_else(|| ended_again(timeline, &knowledge, grant)) {
                 found @ Some(_) => judgement.add(found),
                 None if would_be_seen(&knowledge, grant) => judgement.add(None),
@@ -67,9 +70,11 @@ fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
         let mut last: Option<(usize, KnownSince)> = None;
         for (nth, grant) in candidates.iter().enumerate() {
             let Some(gone) = knowledge.gone(*grant).get(&viewpoint) else { break };
-            let (grant, gone) = last.filter(|(_, last)| last.at > gone.at).unwrap_or((*grant, *gone));
+            let (grant, gone) =
+                last.filter(|(_, last)| last.at > gone.at).unwrap_or((*grant, *gone));
             last = Some((grant, gone));
-            let next = candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
+            let next =
+                candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
             let Some(look) = seen.after(gone.at).filter(|look| look.to < next) else { continue };
             // If nothing can have ended the grant, two servers merely differ about it.
             if let Basis::Sighting(without, at) = gone.basis
@@ -99,9 +104,15 @@ fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Opti
         (known.at.max(gone.at) < end.span.from).then(|| {
             let (reason, _) = knowledge.reason(viewpoint, *gone);
             let op = &timeline.ops[end.call];
-            let again = format!("{} answered “{}” at {}", op.server(), op.describe(), seconds(end.span.to));
+            let again =
+                format!("{} answered “{}” at {}", op.server(), op.describe(), seconds(end.span.to));
             let text = format!("{} ended twice: {reason}, and then {again}", entry.describe(grant));
-            Violation::of_call(timeline, end.call, text, [made.call].into_iter().chain(knowledge.call_of(*gone)))
+            Violation::of_call(
+                timeline,
+                end.call,
+                text,
+                [made.call].into_iter().chain(knowledge.call_of(*gone)),
+            )
         })
     })
 }
@@ -110,28 +121,45 @@ fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Opti
 fn would_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
     let entry = knowledge.entry;
     knowledge.gone(grant).iter().any(|(viewpoint, gone)| {
-        let looks =
-            knowledge.seen_by(*viewpoint).filter(|(_, seen)| matches!(seen.shown, Shown::Nobody | Shown::Holder(..)));
+        let looks = knowledge
+            .seen_by(*viewpoint)
+            .filter(|(_, seen)| matches!(seen.shown, Shown::Nobody | Shown::Holder(..)));
         looks.flat_map(|(_, seen)| [seen.after(gone.at), Some(seen.last())]).flatten().any(|look| {
             let explains = |other: usize| {
-                entry.grants[other].span.from <= look.to && !knowledge.is_gone(other, *viewpoint, look.from)
+                entry.grants[other].span.from <= look.to
+                    && !knowledge.is_gone(other, *viewpoint, look.from)
             };
-            gone.at < look.from && (entry.member.is_none() || !(0..entry.grants.len()).any(explains))
+            gone.at < look.from
+                && (entry.member.is_none() || !(0..entry.grants.len()).any(explains))
         })
     })
 }
 
-fn violation(timeline: &Timeline, knowledge: &Knowledge, grant: usize, comeback: &Comeback) -> Violation {
+fn violation(
+    timeline: &Timeline,
+    knowledge: &Knowledge,
+    grant: usize,
+    comeback: &Comeback,
+) -> Violation {
     let entry = knowledge.entry;
     let (reason, from) = knowledge.reason(comeback.viewpoint, comeback.gone);
     let seen = &entry.sightings[comeback.sighting];
     let shown = entry.report(timeline, seen, comeback.look);
     let text = match comeback.gone.basis {
-        Basis::Sighting(..) => format!("{} was gone and came back: {reason}, and then {shown}", entry.describe(grant)),
-        Basis::Answer(_) | Basis::Due(_) => format!("{} had ended: {reason}, yet {shown}", entry.describe(grant)),
+        Basis::Sighting(..) => {
+            format!("{} was gone and came back: {reason}, and then {shown}", entry.describe(grant))
+        }
+        Basis::Answer(_) | Basis::Due(_) => {
+            format!("{} had ended: {reason}, yet {shown}", entry.describe(grant))
+        }
     };
-    let calls = [Some(entry.grants[grant].call), knowledge.call_of(comeback.gone), seen.call].into_iter().flatten();
-    Violation { culprit: seen.call, ..Violation::new(entry.key, text, Span { from, to: comeback.look.to }, calls) }
+    let calls = [Some(entry.grants[grant].call), knowledge.call_of(comeback.gone), seen.call]
+        .into_iter()
+        .flatten();
+    Violation {
+        culprit: seen.call,
+        ..Violation::new(entry.key, text, Span { from, to: comeback.look.to }, calls)
+    }
 }
 
 #[cfg(test)]
@@ -143,41 +171,62 @@ pub mod tests {
     use crate::run::history::{EndResult, EventKind, Operation, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("ap", "a restarted server shows a name again that had ended long before", |real, edit| {
-            let (last, first) = around_restart(real)?;
-            let (grant, ..) = edit.pick(endings(real).filter(|(_, _, at)| *at < last.from))?;
-            let healed = real.faults.last_heal()?;
-            show_name(edit, grant, &[first.node], Span { from: healed, to: healed + SECOND })
-        }),
+        Mutation::convicted(
+            "ap",
+            "a restarted server shows a name again that had ended long before",
+            |real, edit| {
+                let (last, first) = around_restart(real)?;
+                let (grant, ..) = edit.pick(endings(real).filter(|(_, _, at)| *at < last.from))?;
+                let healed = real.faults.last_heal()?;
+                show_name(edit, grant, &[first.node], Span { from: healed, to: healed + SECOND })
+            },
+        ),
         Mutation::convicted("cp,ap", "an ended name comes back for five seconds", |real, edit| {
             let (grant, _, at) = ended_after_it_was_shown(real, edit)?;
-            show_name(edit, grant, &real.run.header.nodes, Span { from: at + 2 * SECOND, to: at + 7 * SECOND })
+            show_name(
+                edit,
+                grant,
+                &real.run.header.nodes,
+                Span { from: at + 2 * SECOND, to: at + 7 * SECOND },
+            )
         }),
         Mutation::convicted("cp,ap", "an ended name is back in one view", |real, edit| {
             let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
-            let seen = edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
+            let seen =
+                edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
             show_name(edit, grant, &[node], Span::at(seen.at))
         }),
-        Mutation::convicted("cp,ap", "an ended name never goes away at one server", |real, edit| {
-            let (grant, _, at) = ended(real, edit)?;
-            let node = edit.pick(never_killed(real))?;
-            watch_longer(real, edit);
-            show_name(edit, grant, &[node], Span { from: at, to: u64::MAX })
-        }),
-        Mutation::convicted("cp,ap", "a server that has just ended a grant answers with it", |real, edit| {
-            let (grant, node, at) = ended(real, edit)?;
-            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
-            edit.call(at + 1, node, register(grant.key, "latecomer", taken));
-            Some(grant.key.into())
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "an ended name never goes away at one server",
+            |real, edit| {
+                let (grant, _, at) = ended(real, edit)?;
+                let node = edit.pick(never_killed(real))?;
+                watch_longer(real, edit);
+                show_name(edit, grant, &[node], Span { from: at, to: u64::MAX })
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "a server that has just ended a grant answers with it",
+            |real, edit| {
+                let (grant, node, at) = ended(real, edit)?;
+                let taken =
+                    RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+                edit.call(at + 1, node, register(grant.key, "latecomer", taken));
+                Some(grant.key.into())
+            },
+        ),
         Mutation::convicted("ap", "a server ends a grant twice", |real, edit| {
             let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
             edit.call(at + 1, node, unregister(grant.key, Some(grant.token), EndResult::Now));
             Some(grant.key.into())
         }),
         Mutation::convicted("cp,ap", "a member that has left is back in one view", |real, edit| {
-            let once =
-                real.groups.all().filter(|grant| grant.lease.is_none() && is_only_of_its_owner(&real.groups, grant));
+            let once = real
+                .groups
+                .all()
+                .filter(|grant| grant.lease.is_none() && is_only_of_its_owner(&real.groups, grant));
             let (grant, seen) = edit.pick(once.flat_map(|grant| {
                 never_killed(real).filter_map(move |node| {
                     let views = real.views.iter().filter(|seen| seen.node == node);
@@ -192,50 +241,86 @@ pub mod tests {
             "a server answers “not found” for a name that it goes on showing",
             |real, edit| {
                 let grant = stays(real, edit)?;
-                edit.call(grant.acked + MS, grant.node?, unregister(grant.key, None, EndResult::Absent));
+                edit.call(
+                    grant.acked + MS,
+                    grant.node?,
+                    unregister(grant.key, None, EndResult::Absent),
+                );
                 edit.call(grant.acked + 2 * MS, grant.node?, whereis(grant.key, Some(grant)));
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted("cp,ap", "an unregister without a token ends nothing, long after a rival", |real, edit| {
-            let node = edit.pick(never_killed(real))?;
-            let at = real.run_end() + 10 * SECOND;
-            let granted = |token: &str| RegisterResult::Granted { token: token.into() };
-            edit.call(at, node, register("reused", "first", granted("999998")));
-            edit.call(at + MS, node, unregister("reused", Some("999998"), EndResult::Now));
-            edit.call(at + 2 * MS, node, register("reused", "second", granted("999999")));
-            edit.call(at + 3 * MS, node, unregister("reused", None, EndResult::Now));
-            let taken = RegisterResult::Taken { owner: "second".into(), token: "999999".into() };
-            edit.call(at + 4 * MS, node, register("reused", "third", taken));
-            Some("reused".into())
-        }),
-        Mutation::harmless("ap", "an unregister without a token ends a rival whose answer was lost", |real, edit| {
-            let nodes = &real.run.header.nodes;
-            let at = real.run_end() + 10 * SECOND;
-            let rival = Operation::Register { name: "reused".into(), owner: "first".into(), lease: None, result: None };
-            edit.call(at, nodes[0], rival);
-            edit.events.last_mut()?.kind = EventKind::Info;
-            edit.call(at + MS, nodes[1], register("reused", "second", RegisterResult::Granted { token: "9".into() }));
-            edit.call(at + 2 * MS, nodes[1], unregister("reused", None, EndResult::Now));
-            let taken = RegisterResult::Taken { owner: "second".into(), token: "9".into() };
-            edit.call(at + 3 * MS, nodes[1], register("reused", "third", taken));
-            Some("reused".into())
-        }),
-        Mutation::harmless("ap", "the other side of a cut still shows an ended name", |real, edit| {
-            let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
-            let later = Span { from: cut.from, to: u64::MAX };
-            edit.remove(|event| event.time > cut.from && event.operation.key().as_str() == grant.key);
-            edit.call(cut.from + MS, there, unregister(grant.key, Some(grant.token), EndResult::Now));
-            hide_name(edit, grant.key, &real.run.header.nodes, later);
-            show_name(edit, grant, &[here], cut)
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "an unregister without a token ends nothing, long after a rival",
+            |real, edit| {
+                let node = edit.pick(never_killed(real))?;
+                let at = real.run_end() + 10 * SECOND;
+                let granted = |token: &str| RegisterResult::Granted { token: token.into() };
+                edit.call(at, node, register("reused", "first", granted("999998")));
+                edit.call(at + MS, node, unregister("reused", Some("999998"), EndResult::Now));
+                edit.call(at + 2 * MS, node, register("reused", "second", granted("999999")));
+                edit.call(at + 3 * MS, node, unregister("reused", None, EndResult::Now));
+                let taken =
+                    RegisterResult::Taken { owner: "second".into(), token: "999999".into() };
+                edit.call(at + 4 * MS, node, register("reused", "third", taken));
+                Some("reused".into())
+            },
+        ),
+        Mutation::harmless(
+            "ap",
+            "an unregister without a token ends a rival whose answer was lost",
+            |real, edit| {
+                let nodes = &real.run.header.nodes;
+                let at = real.run_end() + 10 * SECOND;
+                let rival = Operation::Register {
+                    name: "reused".into(),
+                    owner: "first".into(),
+                    lease: None,
+                    result: None,
+                };
+                edit.call(at, nodes[0], rival);
+                edit.events.last_mut()?.kind = EventKind::Info;
+                edit.call(
+                    at + MS,
+                    nodes[1],
+                    register("reused", "second", RegisterResult::Granted { token: "9".into() }),
+                );
+                edit.call(at + 2 * MS, nodes[1], unregister("reused", None, EndResult::Now));
+                let taken = RegisterResult::Taken { owner: "second".into(), token: "9".into() };
+                edit.call(at + 3 * MS, nodes[1], register("reused", "third", taken));
+                Some("reused".into())
+            },
+        ),
+        Mutation::harmless(
+            "ap",
+            "the other side of a cut still shows an ended name",
+            |real, edit| {
+                let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
+                let later = Span { from: cut.from, to: u64::MAX };
+                edit.remove(|event| {
+                    event.time > cut.from && event.operation.key().as_str() == grant.key
+                });
+                edit.call(
+                    cut.from + MS,
+                    there,
+                    unregister(grant.key, Some(grant.token), EndResult::Now),
+                );
+                hide_name(edit, grant.key, &real.run.header.nodes, later);
+                show_name(edit, grant, &[here], cut)
+            },
+        ),
         Mutation::harmless(
             "ap",
             "a server that never knew a name says that it had ended, another shows it",
             |real, edit| {
                 let nodes = &real.run.header.nodes;
                 let at = real.run_end() + 10 * SECOND;
-                edit.call(at, nodes[0], register("unknown", "first", RegisterResult::Granted { token: "9".into() }));
+                edit.call(
+                    at,
+                    nodes[0],
+                    register("unknown", "first", RegisterResult::Granted { token: "9".into() }),
+                );
                 edit.call(at + MS, nodes[1], unregister("unknown", Some("9"), EndResult::Before));
                 let taken = RegisterResult::Taken { owner: "first".into(), token: "9".into() };
                 edit.call(at + 10 * SECOND, nodes[0], register("unknown", "second", taken));
@@ -249,7 +334,8 @@ pub mod tests {
         }),
         Mutation::unknown("cp,ap", "nobody looks at a name after its end", |real, edit| {
             let (grant, ..) = ended(real, edit)?;
-            let kept = [grant.op, real.names.ended_by(grant).next()?.call].map(|call| real.ops[call].index);
+            let kept = [grant.op, real.names.ended_by(grant).next()?.call]
+                .map(|call| real.ops[call].index);
             edit.remove(|event| !kept.contains(&event.end_of.unwrap_or(event.index)));
             Some(String::new())
         }),

@@ -14,7 +14,9 @@ use crate::run::history::Operation;
 pub const PROMISE: Promise = Promise {
     id: "one-certain-owner",
     title: "Never two owners who are both sure",
-    rule: "An owner is sure from the answer that grants a name until anybody asks to end the grant, or until its lease may have run out. Two owners of a name are never sure at the same time. A case is an owner who was sure while a rival got an answer.",
+    rule: "An owner is sure from the answer that grants a name until anybody asks to end the \
+        grant, or until its lease may have run out. Two owners of a name are never sure at the \
+        same time. A case is an owner who was sure while a rival got an answer.",
     case: ("challenged owner", "challenged owners"),
     applies: |run| run.abilities.names,
     promised: |promises| promises.one_order,
@@ -32,24 +34,36 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut judgement = Judgement::default();
     for name in timeline.names.keys() {
         let grants = timeline.names.of(name).iter();
-        let sure: Vec<_> = grants.map(|grant| (grant, leased::certain(timeline, &leases, grant))).collect();
+        let sure: Vec<_> =
+            grants.map(|grant| (grant, leased::certain(timeline, &leases, grant))).collect();
         for (at, (grant, spans)) in sure.iter().enumerate() {
             let mut rivals = sure[at + 1..].iter().filter(|(rival, _)| rival.owner != grant.owner);
             let overlap = rivals.find_map(|(rival, others)| {
-                Some((*rival, spans.iter().find_map(|span| others.iter().find_map(|other| span.meet(*other)))?))
+                Some((
+                    *rival,
+                    spans
+                        .iter()
+                        .find_map(|span| others.iter().find_map(|other| span.meet(*other)))?,
+                ))
             });
             let challenges = |(owner, acked): &(&str, u64)| {
                 *owner != grant.owner && spans.iter().any(|span| span.touches(Span::at(*acked)))
             };
-            if overlap.is_none() && !answers.get(name).is_some_and(|answers| answers.iter().any(challenges)) {
+            if overlap.is_none()
+                && !answers.get(name).is_some_and(|answers| answers.iter().any(challenges))
+            {
                 continue;
             }
             judgement.add(overlap.map(|(rival, both)| {
                 let proof = |grant: &AckedGrant| leases.get(grant.lease?)?.last_proof(both.from);
-                let calls = [grant.op, rival.op].into_iter().chain(proof(grant)).chain(proof(rival));
+                let calls =
+                    [grant.op, rival.op].into_iter().chain(proof(grant)).chain(proof(rival));
                 let from = seconds(both.from);
                 let to = seconds(both.to);
-                let text = format!("{} and {} were both sure to own it from {from} to {to}", grant.owner, rival.owner);
+                let text = format!(
+                    "{} and {} were both sure to own it from {from} to {to}",
+                    grant.owner, rival.owner
+                );
                 Violation::new(name, text, both, calls)
             }));
         }
@@ -78,14 +92,23 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "a name is granted again before anybody ends it", |real, edit| {
-            let is_held = |grant: &&AckedGrant| real.names.surely_held(grant, real.run_end()).len() > 10 * MS;
-            let grant = edit.pick(real.names.all().filter(|grant| grant.lease.is_none()).filter(is_held))?;
-            grant_to_rival(edit, grant, grant.acked + MS, "0")
-        }),
-        Mutation::convicted("cp", "a name is granted again just before its lease is due", |real, edit| {
-            rival_near_due(real, edit, -5)
-        }),
+        Mutation::convicted(
+            "cp",
+            "a name is granted again before anybody ends it",
+            |real, edit| {
+                let is_held = |grant: &&AckedGrant| {
+                    real.names.surely_held(grant, real.run_end()).len() > 10 * MS
+                };
+                let grant = edit
+                    .pick(real.names.all().filter(|grant| grant.lease.is_none()).filter(is_held))?;
+                grant_to_rival(edit, grant, grant.acked + MS, "0")
+            },
+        ),
+        Mutation::convicted(
+            "cp",
+            "a name is granted again just before its lease is due",
+            |real, edit| rival_near_due(real, edit, -5),
+        ),
         Mutation::harmless("cp", "a name is granted again when its lease is due", |real, edit| {
             rival_near_due(real, edit, 1)
         }),

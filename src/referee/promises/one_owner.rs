@@ -9,7 +9,8 @@ use crate::analysis::words::seconds;
 pub const PROMISE: Promise = Promise {
     id: "one-owner",
     title: "Never two owners at once",
-    rule: "No two clients are granted one name, and no two servers show different owners, before one of the owners may have given it up.",
+    rule: "No two clients are granted one name, and no two servers show different owners, before \
+        one of the owners may have given it up.",
     case: ("name", "names"),
     applies: |run| run.abilities.names,
     promised: |promises| promises.one_order,
@@ -18,7 +19,10 @@ pub const PROMISE: Promise = Promise {
 
 fn judge(timeline: &Timeline) -> Judgement {
     let found = owners::find_duplicates(timeline);
-    Judgement::new(found.judged, found.list.iter().map(|duplicate| violation(timeline, duplicate)).collect())
+    Judgement::new(
+        found.judged,
+        found.list.iter().map(|duplicate| violation(timeline, duplicate)).collect(),
+    )
 }
 
 fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
@@ -26,20 +30,30 @@ fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
     let grants = timeline.names.of(&duplicate.name).iter();
     let held = grants.filter(|grant| duplicate.owners.contains(grant.owner) && grant.acked <= to);
     let mut calls = Vec::new();
-    for grant in held.filter(|grant| timeline.names.given_up_at(grant).is_none_or(|at| at >= from)) {
+    for grant in held.filter(|grant| timeline.names.given_up_at(grant).is_none_or(|at| at >= from))
+    {
         calls.push(grant.op);
-        calls.extend(timeline.names.endings_of(grant).min_by_key(|end| end.span.from).map(|end| end.call));
+        calls.extend(
+            timeline.names.endings_of(grant).min_by_key(|end| end.span.from).map(|end| end.call),
+        );
     }
     let owners = duplicate.owners.iter().map(String::as_str).collect::<Vec<_>>().join(" and ");
-    let how = if duplicate.seen_by_clients { "had been granted it" } else { "were shown as its owners" };
-    let text = format!("{owners} {how}, two at a time, for {:.1} ms from {}", ms(to - from), seconds(from));
+    let how =
+        if duplicate.seen_by_clients { "had been granted it" } else { "were shown as its owners" };
+    let text = format!(
+        "{owners} {how}, two at a time, for {:.1} ms from {}",
+        ms(to - from),
+        seconds(from)
+    );
     Violation::new(&duplicate.name, text, duplicate.span, calls)
 }
 
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;
-    use crate::promises::linearizable_names::tests::{LOST_ANSWER, SECOND_GRANT, ended, register_intruder};
+    use crate::promises::linearizable_names::tests::{
+        LOST_ANSWER, SECOND_GRANT, ended, register_intruder,
+    };
     use crate::promises::mutations::{Mutation, SECOND};
     use crate::run::history::{Operation, RegisterResult};
 
@@ -47,29 +61,40 @@ pub mod tests {
         SECOND_GRANT,
         Mutation::convicted("cp", "one server shows another owner", |real, edit| {
             let at_end = real.views.last()?.at - SECOND;
-            let stays = real.names.all().filter(|grant| grant.acked < at_end && real.names.may_end_at(grant).is_none());
-            let grant = edit.pick(stays.filter(|grant| real.names.endings(grant.key).is_empty()))?;
-            for view in edit.views(Span { from: at_end, to: real.run_end() }).filter(|view| view.node == 1) {
+            let stays = real
+                .names
+                .all()
+                .filter(|grant| grant.acked < at_end && real.names.may_end_at(grant).is_none());
+            let grant =
+                edit.pick(stays.filter(|grant| real.names.endings(grant.key).is_empty()))?;
+            for view in
+                edit.views(Span { from: at_end, to: real.run_end() }).filter(|view| view.node == 1)
+            {
                 view.names.insert(grant.key.into(), ("intruder".into(), "999999".into()));
             }
             Some(grant.key.into())
         }),
         Mutation::harmless("cp", "a server that lags still shows an ended grant", |real, edit| {
             let (grant, ended) = ended(real, edit)?;
-            for view in edit.views(Span { from: ended, to: real.run_end() }).filter(|view| view.node == 1) {
+            for view in
+                edit.views(Span { from: ended, to: real.run_end() }).filter(|view| view.node == 1)
+            {
                 view.names.insert(grant.key.into(), (grant.owner.into(), grant.token.into()));
             }
             Some(grant.key.into())
         }),
         Mutation::harmless("cp", "another owner is refused", |real, edit| {
             let grant = edit.pick(real.names.all())?;
-            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+            let taken =
+                RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
             edit.call(grant.acked + 1, 1, register_intruder(grant.key, taken));
             Some(grant.key.into())
         }),
         LOST_ANSWER,
         Mutation::unknown("cp", "nobody registers, and no server is observed", |_, edit| {
-            edit.remove(|event| matches!(event.operation, Operation::Register { .. } | Operation::View(_)));
+            edit.remove(|event| {
+                matches!(event.operation, Operation::Register { .. } | Operation::View(_))
+            });
             Some(String::new())
         }),
     ];

@@ -18,8 +18,9 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "one-record-per-loser",
     title: "One conflict record for each loser",
-    rule: "A grant that gives way to another owner's has exactly one conflict record, the same on every server. A record \
-           names two grants that may have stood at the same time, and the older one has won.",
+    rule: "A grant that gives way to another owner's has exactly one conflict record, the same on \
+        every server. A record names two grants that may have stood at the same time, and the \
+        older one has won.",
     case: ("losing grant", "losing grants"),
     applies: |run| run.promises.records,
     promised: |promises| promises.records,
@@ -37,7 +38,9 @@ fn judge(timeline: &Timeline) -> Judgement {
     let reported_at = timeline.reports.iter().map(|report| report.at).min().unwrap_or(0);
     let mut records = BTreeMap::<&str, NameRecords>::new();
     let notices = loss_notices(timeline);
-    for (node, record) in by_node.iter().flat_map(|(node, records)| records.iter().map(move |record| (*node, *record)))
+    for (node, record) in by_node
+        .iter()
+        .flat_map(|(node, records)| records.iter().map(move |record| (*node, *record)))
     {
         records
             .entry(&record.name)
@@ -51,38 +54,62 @@ fn judge(timeline: &Timeline) -> Judgement {
     let reporters: Vec<NodeId> = by_node.keys().copied().collect();
     let is_complete = !reporters.is_empty() && reporters.len() == timeline.core().len();
     // A record may be on its way, unless the referee has waited for it.
-    let last_change = timeline.ops.iter().filter(|op| op.changes()).map(|op| op.ended.unwrap_or(op.invoked)).max();
+    let last_change = timeline
+        .ops
+        .iter()
+        .filter(|op| op.changes())
+        .map(|op| op.ended.unwrap_or(op.invoked))
+        .max();
     let has_waited = propagation.settled(last_change.unwrap_or(0)) < reported_at;
     let mut judgement = Judgement::default();
     let mut spreading = 0;
     let mut ids = BTreeMap::new();
     let no_records = NameRecords::new();
     let no_entry = EntryHistory::default();
-    let entries = sightings.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
-    for name in entries.map(|entry| entry.key).chain(records.keys().copied()).collect::<BTreeSet<_>>() {
+    let entries =
+        sightings.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
+    for name in
+        entries.map(|entry| entry.key).chain(records.keys().copied()).collect::<BTreeSet<_>>()
+    {
         let entry = sightings.name(name).unwrap_or(&no_entry);
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         let last = last_views(timeline, &sightings, entry).unwrap_or_default();
-        let at_end = last.first().map(|first| first.shown).filter(|shown| last.iter().all(|seen| seen.shown == *shown));
+        let at_end = last
+            .first()
+            .map(|first| first.shown)
+            .filter(|shown| last.iter().all(|seen| seen.shown == *shown));
         let records = records.get(name).unwrap_or(&no_records);
-        let contest = NameContest { timeline, propagation: &propagation, knowledge, records, at_end };
+        let contest =
+            NameContest { timeline, propagation: &propagation, knowledge, records, at_end };
         for versions in records.values() {
             let Some(record) = versions.keys().next() else { continue };
             let unequal = difference(versions, &reporters);
             spreading += usize::from(unequal.is_some() && !has_waited);
-            let shares_id =
-                ids.insert(&record.id, record).map(|other| format!("has the id of a record of {}", other.name));
+            let shares_id = ids
+                .insert(&record.id, record)
+                .map(|other| format!("has the id of a record of {}", other.name));
             let why = versions
                 .keys()
                 .find_map(|record| contest.untruth(record))
                 .or(shares_id)
                 .or(unequal.filter(|_| has_waited));
             judgement.add(why.map(|why| {
-                let calls =
-                    [&record.winner, &record.loser].map(|party| contest.grant(party).map(|at| entry.grants[at].call));
-                let from = calls.iter().flatten().map(|call| timeline.ops[*call].invoked).min().unwrap_or(reported_at);
-                let text = format!("the record that {} lost to {} {why}", record.loser.0, record.winner.0);
-                Violation::new(name, text, Span { from, to: reported_at }, calls.into_iter().flatten())
+                let calls = [&record.winner, &record.loser]
+                    .map(|party| contest.grant(party).map(|at| entry.grants[at].call));
+                let from = calls
+                    .iter()
+                    .flatten()
+                    .map(|call| timeline.ops[*call].invoked)
+                    .min()
+                    .unwrap_or(reported_at);
+                let text =
+                    format!("the record that {} lost to {} {why}", record.loser.0, record.winner.0);
+                Violation::new(
+                    name,
+                    text,
+                    Span { from, to: reported_at },
+                    calls.into_iter().flatten(),
+                )
             }));
         }
         let notices = notices.get(name).map_or(&[][..], Vec::as_slice);
@@ -94,12 +121,17 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     judgement.doubt = match (is_complete, spreading) {
         (false, _) => Some("not every server reported its conflict records".to_owned()),
-        (true, 0) => (judgement.cases == 0).then(|| "no name was granted on both sides of a cut".to_owned()),
-        (true, _) => Some(format!("the run ended before the bound while {} differed", plural(spreading, "record"))),
+        (true, 0) => {
+            (judgement.cases == 0).then(|| "no name was granted on both sides of a cut".to_owned())
+        }
+        (true, _) => Some(format!(
+            "the run ended before the bound while {} differed",
+            plural(spreading, "record")
+        )),
     };
     judgement.no_occasion = no_occasion(timeline);
-    judgement.note =
-        (judgement.cases > 0).then(|| "a grant that ended before it met its rival has not lost".to_owned());
+    judgement.note = (judgement.cases > 0)
+        .then(|| "a grant that ended before it met its rival has not lost".to_owned());
     judgement
 }
 
@@ -116,21 +148,34 @@ struct LossNotice<'t> {
 fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<'t>>> {
     let mut notices = BTreeMap::<&str, Vec<_>>::new();
     for (call, op) in timeline.ops.iter().enumerate() {
-        let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } = op.operation else {
+        let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } =
+            op.operation
+        else {
             continue;
         };
         for Conflict { name, loser: (_, token), .. } in lost {
-            let notice = LossNotice { token, node: op.node.unwrap_or_default(), at: op.span().to, call: Some(call) };
+            let notice = LossNotice {
+                token,
+                node: op.node.unwrap_or_default(),
+                at: op.span().to,
+                call: Some(call),
+            };
             notices.entry(name).or_default().push(notice);
         }
     }
     for event in &timeline.run.events {
-        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
+            continue;
+        };
         // An end with the reason conflict proves no loss. The better grant may have ended already,
         // and then the entry comes back (protocol A5).
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
-            let notice =
-                LossNotice { token: &change.token, node: event.node.unwrap_or_default(), at: event.time, call: None };
+            let notice = LossNotice {
+                token: &change.token,
+                node: event.node.unwrap_or_default(),
+                at: event.time,
+                call: None,
+            };
             notices.entry(&change.key).or_default().push(notice);
         }
     }
@@ -142,14 +187,15 @@ fn no_occasion(timeline: &Timeline) -> Option<String> {
     let faults = &timeline.faults;
     let nodes = &timeline.run.header.nodes;
     // In a ring or over a bridge, each node soon learns what every other one does.
-    let parts = |fault: &&RecordedFault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS);
+    let parts =
+        |fault: &&RecordedFault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS);
     let parted = faults.all.iter().filter(parts).map(|cut| cut.begin.from).max();
     let kills_all = faults.felt().filter(|fault| fault.kills() && fault.nodes.len() >= nodes.len());
     match (parted, kills_all.map(|fault| fault.begin.from).max()) {
         (None, _) => Some("no cut kept two servers from learning of each other's names".to_owned()),
-        (parted, emptied) if parted < emptied => {
-            Some("all servers were restarted after the last cut, and forgot their records".to_owned())
-        }
+        (parted, emptied) if parted < emptied => Some(
+            "all servers were restarted after the last cut, and forgot their records".to_owned(),
+        ),
         _ => None,
     }
 }
@@ -157,11 +203,15 @@ fn no_occasion(timeline: &Timeline) -> Option<String> {
 /// Returns how the servers differ about one loser's record, if they do.
 fn difference(versions: &BTreeMap<&Conflict, Vec<NodeId>>, reporters: &[NodeId]) -> Option<String> {
     let list = |items: Vec<String>| items.join(", ");
-    let without = reporters.iter().filter(|node| !versions.values().any(|nodes| nodes.contains(node)));
+    let without =
+        reporters.iter().filter(|node| !versions.values().any(|nodes| nodes.contains(node)));
     let without: Vec<String> = without.map(|node| format!("server {node}")).collect();
     let ids: BTreeSet<String> = versions.keys().map(|record| record.id.clone()).collect();
     match (ids.len(), versions.len()) {
-        (2.., _) => Some(format!("is not the only one of that grant: it has {}", list(ids.into_iter().collect()))),
+        (2.., _) => Some(format!(
+            "is not the only one of that grant: it has {}",
+            list(ids.into_iter().collect())
+        )),
         (_, 2..) => Some("reads differently on different servers".to_owned()),
         _ => (!without.is_empty()).then(|| format!("is missing on {}", list(without))),
     }
@@ -187,20 +237,33 @@ impl NameContest<'_> {
     fn untruth(&self, record: &Conflict) -> Option<String> {
         let knowledge = &self.knowledge;
         let grants = &self.knowledge.entry.grants;
-        let (Some(loser), Some(winner)) = (self.grant(&record.loser), self.grant(&record.winner)) else {
-            let (owner, token) = if self.grant(&record.loser).is_none() { &record.loser } else { &record.winner };
-            return Some(format!("names a grant that no call can have made: {owner} (token {token})"));
+        let (Some(loser), Some(winner)) = (self.grant(&record.loser), self.grant(&record.winner))
+        else {
+            let (owner, token) =
+                if self.grant(&record.loser).is_none() { &record.loser } else { &record.winner };
+            return Some(format!(
+                "names a grant that no call can have made: {owner} (token {token})"
+            ));
         };
         let never_met = |one: usize, other: usize| {
-            grants[other].token.is_some() && knowledge.is_gone_everywhere(one, grants[other].span.from)
+            grants[other].token.is_some()
+                && knowledge.is_gone_everywhere(one, grants[other].span.from)
         };
         if record.loser.0 == record.winner.0 {
             Some("has one owner as loser and winner".to_owned())
         } else if grants[loser].token.is_some() && !knowledge.may_outrank(winner, loser) {
             let by = ms(grants[winner].span.from.saturating_sub(grants[loser].span.to));
-            Some(format!("takes the name from an owner who had it {by:.0} ms before {} asked for it", record.winner.0))
-        } else if grants[winner].token.is_some() && (never_met(winner, loser) || never_met(loser, winner)) {
-            Some("names two grants of which one had ended everywhere before the other was asked for".to_owned())
+            Some(format!(
+                "takes the name from an owner who had it {by:.0} ms before {} asked for it",
+                record.winner.0
+            ))
+        } else if grants[winner].token.is_some()
+            && (never_met(winner, loser) || never_met(loser, winner))
+        {
+            Some(
+                "names two grants of which one had ended everywhere before the other was asked for"
+                    .to_owned(),
+            )
         } else if self.at_end == Some(Shown::Holder(&record.loser.0, Some(&record.loser.1))) {
             Some("names a loser that holds the name at the end".to_owned())
         } else if self.is_in_circle(record) {
@@ -211,7 +274,8 @@ impl NameContest<'_> {
     }
 
     fn is_in_circle(&self, record: &Conflict) -> bool {
-        let beaten_by = |token: &&str| Some(self.records.get(*token)?.keys().next()?.winner.1.as_str());
+        let beaten_by =
+            |token: &&str| Some(self.records.get(*token)?.keys().next()?.winner.1.as_str());
         let winners = std::iter::successors(Some(record.winner.1.as_str()), beaten_by);
         winners.take(self.records.len() + 1).any(|token| token == record.loser.1)
     }
@@ -221,14 +285,21 @@ impl NameContest<'_> {
         let entry = self.knowledge.entry;
         let made = &self.knowledge.entry.grants[grant];
         let token = made.token.filter(|token| !self.records.contains_key(token))?;
-        let notice = notices.iter().find(|notice| notice.token == token && self.is_kept(notice.node, notice.at));
+        let notice = notices
+            .iter()
+            .find(|notice| notice.token == token && self.is_kept(notice.node, notice.at));
         let notified = notice.map(|&LossNotice { node, at, call, .. }| {
             let whom = if call.is_some() { made.owner } else { "a watcher" };
             (format!("server {node} told {whom} at {} that it had lost", seconds(at)), at, call)
         });
         let (proof, to, call) = notified.or_else(|| self.gave_way(grant))?;
         let text = format!("{} has no conflict record, although {proof}", entry.describe(grant));
-        Some(Violation::new(entry.key, text, Span { from: made.span.from, to }, [made.call].into_iter().chain(call)))
+        Some(Violation::new(
+            entry.key,
+            text,
+            Span { from: made.span.from, to },
+            [made.call].into_iter().chain(call),
+        ))
     }
 
     /// Finds a sighting of a rival in the grant's place, after which the grant can only have been
@@ -243,20 +314,29 @@ impl NameContest<'_> {
                 .filter_map(move |(at, seen)| Some((*viewpoint, at, seen, seen.after(known.at)?)))
         });
         let mut behind = sightings.filter(|(_, at, seen, look)| {
-            seen.is_own && matches!(seen.shown, Shown::Holder(..)) && knowledge.may_be_behind(grant, *at, *look)
+            seen.is_own
+                && matches!(seen.shown, Shown::Holder(..))
+                && knowledge.may_be_behind(grant, *at, *look)
         });
         let (_, _, seen, look) = behind.find(|(viewpoint, _, seen, look)| {
             let excused = knowledge.excused_from(grant, seen.node, None);
             let gone = knowledge.gone(grant).get(viewpoint);
-            let was_withdrawn = gone.is_some_and(|gone| matches!(gone.basis, Basis::Sighting(..)) && gone.at < excused);
-            let is_final = seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
+            let was_withdrawn = gone
+                .is_some_and(|gone| matches!(gone.basis, Basis::Sighting(..)) && gone.at < excused);
+            let is_final =
+                seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
             let due = self.propagation.settled(self.propagation.settled(look.to));
             let has_lasted = seen.after(due).is_some_and(|late| late.to < excused);
             // The grant's home writes the record, and may take it along when it is killed.
-            let is_kept = self.is_kept(seen.node, look.to) && self.is_kept(made.home, made.span.to.min(look.to));
+            let is_kept = self.is_kept(seen.node, look.to)
+                && self.is_kept(made.home, made.span.to.min(look.to));
             look.to < excused && is_kept && (was_withdrawn || is_final || has_lasted)
         })?;
-        Some((format!("{} in its place", entry.report(self.timeline, seen, look)), look.to, seen.call))
+        Some((
+            format!("{} in its place", entry.report(self.timeline, seen, look)),
+            look.to,
+            seen.call,
+        ))
     }
 
     fn is_kept(&self, node: NodeId, at: u64) -> bool {
@@ -273,9 +353,15 @@ pub mod tests {
     use crate::run::history::RegisterResult;
 
     /// Changes the records of each server, which reports them after the referee has waited.
-    fn change(edit: &mut Edit, about: &Conflict, change: impl Fn(NodeId, &mut Vec<Conflict>)) -> Option<String> {
+    fn change(
+        edit: &mut Edit,
+        about: &Conflict,
+        change: impl Fn(NodeId, &mut Vec<Conflict>),
+    ) -> Option<String> {
         for event in &mut edit.events {
-            if let (Operation::Conflicts { records }, Some(node)) = (&mut event.operation, event.node) {
+            if let (Operation::Conflicts { records }, Some(node)) =
+                (&mut event.operation, event.node)
+            {
                 event.time += 10 * SECOND;
                 change(node, records);
             }
@@ -296,9 +382,11 @@ pub mod tests {
     /// Chooses the record of a loser that was granted long after its winner, and that nobody ended.
     fn contested<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<&'t Conflict> {
         edit.pick(real.reports.first()?.records.iter().filter(|record| {
-            let [loser, winner] = [&record.loser, &record.winner].map(|party| real.grant(&record.name, &party.1));
+            let [loser, winner] =
+                [&record.loser, &record.winner].map(|party| real.grant(&record.name, &party.1));
             loser.zip(winner).is_some_and(|(loser, winner)| {
-                let stay = [loser, winner].iter().all(|grant| real.names.may_end_at(grant).is_none());
+                let stay =
+                    [loser, winner].iter().all(|grant| real.names.may_end_at(grant).is_none());
                 stay && winner.acked + 10 * MS < loser.invoked
                     && never_killed(real).any(|node| loser.node == Some(node))
             })
@@ -311,56 +399,105 @@ pub mod tests {
             change(edit, record, |_, records| records.retain(|other| other != record))
         }),
         Mutation::convicted("ap", "a loser was notified, and its record is gone", |real, edit| {
-            let (_, record) =
-                edit.pick(notices(real).filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))))?;
+            let (_, record) = edit.pick(
+                notices(real)
+                    .filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))),
+            )?;
             change(edit, record, |_, records| records.retain(|other| other != record))
         }),
-        Mutation::convicted("ap", "a loser with a lease has no record, and is never notified", |real, edit| {
-            let (_, record) =
-                edit.pick(notices(real).filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))))?;
-            for event in &mut edit.events {
-                if let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } =
-                    &mut event.operation
-                {
-                    lost.retain(|other| other != record);
+        Mutation::convicted(
+            "ap",
+            "a loser with a lease has no record, and is never notified",
+            |real, edit| {
+                let (_, record) = edit.pick(
+                    notices(real)
+                        .filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))),
+                )?;
+                for event in &mut edit.events {
+                    if let Operation::KeepAlive {
+                        result: Some(KeepAliveResult::Alive { lost, .. }),
+                        ..
+                    } = &mut event.operation
+                    {
+                        lost.retain(|other| other != record);
+                    }
                 }
-            }
-            change(edit, record, |_, records| records.retain(|other| other != record))
-        }),
+                change(edit, record, |_, records| records.retain(|other| other != record))
+            },
+        ),
         Mutation::convicted("ap", "all records have one id", |real, edit| {
             let last = real.reports.first()?.records.iter().max_by_key(|record| &record.name)?;
-            change(edit, last, |_, records| records.iter_mut().for_each(|record| record.id = "same".into()))
+            change(edit, last, |_, records| {
+                records.iter_mut().for_each(|record| record.id = "same".into())
+            })
         }),
-        Mutation::convicted("ap", "two servers grant a name without a cut, and keep no record", |real, edit| {
-            let nodes = &real.run.header.nodes;
-            let at = real.run_end() + SECOND / 2;
-            let granted = |token: &str| RegisterResult::Granted { token: token.into() };
-            edit.call(at, nodes[0], register("raced", "first", granted("8")));
-            edit.call(at, nodes[1], register("raced", "second", granted("9")));
-            watch_longer(real, edit);
-            let winner = AckedGrant { key: "raced", owner: "first", token: "8", ..real.names.all().next()?.clone() };
-            show_name(edit, &winner, nodes, Span { from: at, to: u64::MAX })
-        }),
+        Mutation::convicted(
+            "ap",
+            "two servers grant a name without a cut, and keep no record",
+            |real, edit| {
+                let nodes = &real.run.header.nodes;
+                let at = real.run_end() + SECOND / 2;
+                let granted = |token: &str| RegisterResult::Granted { token: token.into() };
+                edit.call(at, nodes[0], register("raced", "first", granted("8")));
+                edit.call(at, nodes[1], register("raced", "second", granted("9")));
+                watch_longer(real, edit);
+                let winner = AckedGrant {
+                    key: "raced",
+                    owner: "first",
+                    token: "8",
+                    ..real.names.all().next()?.clone()
+                };
+                show_name(edit, &winner, nodes, Span { from: at, to: u64::MAX })
+            },
+        ),
         Mutation::convicted("ap", "one server lacks a record", |real, edit| {
             let record = any(real, edit)?;
-            change(edit, record, |node, records| records.retain(|other| node != 1 || other != record))
+            change(edit, record, |node, records| {
+                records.retain(|other| node != 1 || other != record)
+            })
         }),
         Mutation::convicted("ap", "a loser has two records", |real, edit| {
             let record = any(real, edit)?;
-            change(edit, record, |_, records| records.push(Conflict { id: "second".into(), ..record.clone() }))
+            change(edit, record, |_, records| {
+                records.push(Conflict { id: "second".into(), ..record.clone() })
+            })
         }),
-        Mutation::convicted("ap", "a record has loser and winner the wrong way round", |real, edit| {
-            let old = contested(real, edit)?;
-            replace(edit, old, Conflict { loser: old.winner.clone(), winner: old.loser.clone(), ..old.clone() })
-        }),
+        Mutation::convicted(
+            "ap",
+            "a record has loser and winner the wrong way round",
+            |real, edit| {
+                let old = contested(real, edit)?;
+                replace(
+                    edit,
+                    old,
+                    Conflict {
+                        loser: old.winner.clone(),
+                        winner: old.loser.clone(),
+                        ..old.clone()
+                    },
+                )
+            },
+        ),
         Mutation::convicted("ap", "a record names a winner that never registered", |real, edit| {
             let old = any(real, edit)?;
-            replace(edit, old, Conflict { winner: ("intruder".into(), old.winner.1.clone()), ..old.clone() })
+            replace(
+                edit,
+                old,
+                Conflict { winner: ("intruder".into(), old.winner.1.clone()), ..old.clone() },
+            )
         }),
-        Mutation::convicted("ap", "a record is about a name that nobody registered", |real, edit| {
-            let ghost = Conflict { id: "ghost".into(), name: "ghost".into(), ..any(real, edit)?.clone() };
-            change(edit, &ghost, |_, records| records.push(ghost.clone()))
-        }),
+        Mutation::convicted(
+            "ap",
+            "a record is about a name that nobody registered",
+            |real, edit| {
+                let ghost = Conflict {
+                    id: "ghost".into(),
+                    name: "ghost".into(),
+                    ..any(real, edit)?.clone()
+                };
+                change(edit, &ghost, |_, records| records.push(ghost.clone()))
+            },
+        ),
         Mutation::harmless("ap", "the answer to a loser's registration is lost", |real, edit| {
             let record = contested(real, edit)?;
             edit.unanswer(
@@ -369,19 +506,25 @@ pub mod tests {
             );
             Some(record.name.clone())
         }),
-        Mutation::harmless("ap", "a loser without a record was unregistered before it met its rival", |real, edit| {
-            let record = contested(real, edit)?;
-            let loser = real.grant(&record.name, &record.loser.1)?;
-            edit.remove(|event| matches!(event.operation, Operation::Watched(_)));
-            edit.call(
-                loser.acked + 1,
-                loser.node?,
-                unregister(loser.key, Some(loser.token), crate::run::history::EndResult::Now),
-            );
-            change(edit, record, |_, records| records.retain(|other| other != record))
-        }),
+        Mutation::harmless(
+            "ap",
+            "a loser without a record was unregistered before it met its rival",
+            |real, edit| {
+                let record = contested(real, edit)?;
+                let loser = real.grant(&record.name, &record.loser.1)?;
+                edit.remove(|event| matches!(event.operation, Operation::Watched(_)));
+                edit.call(
+                    loser.acked + 1,
+                    loser.node?,
+                    unregister(loser.key, Some(loser.token), crate::run::history::EndResult::Now),
+                );
+                change(edit, record, |_, records| records.retain(|other| other != record))
+            },
+        ),
         Mutation::unknown("ap", "one server does not report its records", |_, edit| {
-            edit.remove(|event| event.node == Some(1) && matches!(event.operation, Operation::Conflicts { .. }));
+            edit.remove(|event| {
+                event.node == Some(1) && matches!(event.operation, Operation::Conflicts { .. })
+            });
             Some(String::new())
         }),
     ];

@@ -14,9 +14,9 @@ use crate::run::history::{NOT_STARTED, Side};
 pub const PROMISE: Promise = Promise {
     id: "serves-again",
     title: "Every server serves after the heal",
-    rule: "Every server that was killed starts again. While no fault is in force, no server leaves all its writes, or \
-           all its reads, without a result for five seconds, or for the system's own time to agree, or for the time of \
-           an election if that is longer.",
+    rule: "Every server that was killed starts again. While no fault is in force, no server leaves \
+        all its writes, or all its reads, without a result for five seconds, or for the system's \
+        own time to agree, or for the time of an election if that is longer.",
     case: ("server", "servers"),
     applies: |_| true,
     promised: |promises| (promises.majority && !promises.leader_only) || promises.available,
@@ -43,12 +43,16 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut called = BTreeSet::new();
     let mut found = BTreeMap::new();
     for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.ended.is_some()) {
-        let Some(node) = op.node.filter(|_| op.writes() || op.operation.is_read()) else { continue };
+        let Some(node) = op.node.filter(|_| op.writes() || op.operation.is_read()) else {
+            continue;
+        };
         let id = (node, op.writes());
         let span = op.span();
         let is_calm = op.side == Some(Side::Whole) && timeline.faults.steady(span);
         called.extend(is_calm.then_some(node));
-        let before = open.remove(&id).filter(|outage| timeline.faults.steady(Span { to: span.to, ..outage.span }));
+        let before = open
+            .remove(&id)
+            .filter(|outage| timeline.faults.steady(Span { to: span.to, ..outage.span }));
         if !is_calm || op.outcome == OpOutcome::Ok {
             continue;
         }
@@ -57,8 +61,16 @@ fn judge(timeline: &Timeline) -> Judgement {
         outage.calls.push(call);
         if lasts(&outage, bounds.convergence.max(bounds.election)) {
             found.entry(id).or_insert_with(|| {
-                let text = format!("{} gave no result although no fault was in force", describe(timeline, id, &outage));
-                Violation::new("", text, outage.span, outage.calls.iter().copied().take(CALLS_MIN).chain([call]))
+                let text = format!(
+                    "{} gave no result although no fault was in force",
+                    describe(timeline, id, &outage)
+                );
+                Violation::new(
+                    "",
+                    text,
+                    outage.span,
+                    outage.calls.iter().copied().take(CALLS_MIN).chain([call]),
+                )
             });
         }
         open.insert(id, outage);
@@ -66,7 +78,8 @@ fn judge(timeline: &Timeline) -> Judgement {
     let violations = failed_starts(timeline).chain(found.into_values());
     let mut judgement = Judgement::new(called.len(), violations.collect());
     let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
-    judgement.doubt = at_end.map(|(id, outage)| format!("the last {} gave no result", describe(timeline, *id, outage)));
+    judgement.doubt = at_end
+        .map(|(id, outage)| format!("the last {} gave no result", describe(timeline, *id, outage)));
     judgement
 }
 
@@ -109,29 +122,43 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "one server refuses all reads for six seconds", |real, edit| {
-            refuse(real, edit, 6)
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "one server refuses all reads for six seconds",
+            |real, edit| refuse(real, edit, 6),
+        ),
         Mutation::convicted("cp,ap", "a server exits when it is restarted", |_, edit| {
-            let last_end = edit.events.iter_mut().rev().find_map(|event| match &mut event.operation {
-                Operation::Fault(fault) if !fault.begins => Some(fault),
-                _ => None,
-            })?;
+            let last_end =
+                edit.events.iter_mut().rev().find_map(|event| match &mut event.operation {
+                    Operation::Fault(fault) if !fault.begins => Some(fault),
+                    _ => None,
+                })?;
             last_end.detail = format!("server 1 {NOT_STARTED}: its data is damaged");
             Some(String::new())
         }),
-        Mutation::unknown("cp", "a server refuses the last reads for three seconds", |real, edit| {
-            refuse(real, edit, 3)
-        }),
-        Mutation::harmless("cp", "no server answers in the second after the last heal", |real, edit| {
-            let healed = real.faults.last_heal()?;
-            let calls = real.ops.iter().filter(|op| (healed..healed + SECOND).contains(&op.invoked));
-            calls.for_each(|op| edit.unanswer(op, EventKind::Info));
-            Some(String::new())
-        }),
-        Mutation::harmless("cp,ap", "one server refuses all reads while the machine stalls", |real, edit| {
-            edit.stall(Span { from: real.run_end(), to: real.run_end() + 5 * SECOND });
-            refuse(real, edit, 6)
-        }),
+        Mutation::unknown(
+            "cp",
+            "a server refuses the last reads for three seconds",
+            |real, edit| refuse(real, edit, 3),
+        ),
+        Mutation::harmless(
+            "cp",
+            "no server answers in the second after the last heal",
+            |real, edit| {
+                let healed = real.faults.last_heal()?;
+                let calls =
+                    real.ops.iter().filter(|op| (healed..healed + SECOND).contains(&op.invoked));
+                calls.for_each(|op| edit.unanswer(op, EventKind::Info));
+                Some(String::new())
+            },
+        ),
+        Mutation::harmless(
+            "cp,ap",
+            "one server refuses all reads while the machine stalls",
+            |real, edit| {
+                edit.stall(Span { from: real.run_end(), to: real.run_end() + 5 * SECOND });
+                refuse(real, edit, 6)
+            },
+        ),
     ];
 }

@@ -13,7 +13,9 @@ use crate::run::history::Operation;
 pub const PROMISE: Promise = Promise {
     id: "stale-owners-fenced",
     title: "A former owner's write is stopped",
-    rule: "Owners write to a resource that refuses a smaller token than it has seen. Once a later owner has written, it refuses every former owner. It never refuses an owner who is sure to hold the name.",
+    rule: "Owners write to a resource that refuses a smaller token than it has seen. Once a later \
+        owner has written, it refuses every former owner. It never refuses an owner who is sure to \
+        hold the name.",
     case: ("late write", "late writes"),
     applies: |run| run.abilities.tokens && run.abilities.leases,
     promised: |promises| promises.one_order,
@@ -27,35 +29,55 @@ fn judge(timeline: &Timeline) -> Judgement {
     // For each name, the latest grant under which a write was accepted.
     let mut latest: HashMap<&str, &AckedGrant> = HashMap::new();
     for event in &timeline.run.events {
-        let Operation::GuardedWrite { name, owner, token, accepted, greatest } = &event.operation else { continue };
+        let Operation::GuardedWrite { name, owner, token, accepted, greatest } = &event.operation
+        else {
+            continue;
+        };
         let is_used = |grant: &&AckedGrant| grant.owner == owner && grant.token == token;
         let Some(grant) = timeline.names.of(name).iter().find(is_used) else { continue };
         let at = seconds(event.time);
         let span = Span { from: grant.acked, to: event.time };
-        let is_later = |later: &&AckedGrant| later.fresh && later.owner != owner && grant.acked < later.invoked;
+        let is_later = |later: &&AckedGrant| {
+            later.fresh && later.owner != owner && grant.acked < later.invoked
+        };
         let later = latest.get(name.as_str()).copied().filter(is_later);
-        let is_sure =
-            || leased::certain(timeline, &leases, grant).iter().any(|sure| sure.touches(Span::at(event.time)));
+        let is_sure = || {
+            leased::certain(timeline, &leases, grant)
+                .iter()
+                .any(|sure| sure.touches(Span::at(event.time)))
+        };
         if !accepted && is_sure() {
             let greatest = greatest.as_deref().unwrap_or("none");
-            let text =
-                format!("{owner} was sure to own it at {at}, but its token {token} was refused after {greatest}");
+            let text = format!(
+                "{owner} was sure to own it at {at}, but its token {token} was refused after \
+                 {greatest}"
+            );
             let proof = grant.lease.and_then(|lease| leases.get(lease)?.last_proof(event.time));
-            judgement.add(Some(Violation::new(name, text, span, proof.into_iter().chain([grant.op]))));
+            judgement.add(Some(Violation::new(
+                name,
+                text,
+                span,
+                proof.into_iter().chain([grant.op]),
+            )));
         } else if let Some(later) = later {
             judgement.add(accepted.then(|| {
-                let text = format!("{owner} wrote with token {token} at {at}, after the later owner {}", later.owner);
+                let text = format!(
+                    "{owner} wrote with token {token} at {at}, after the later owner {}",
+                    later.owner
+                );
                 Violation::new(name, text, span, [grant.op, later.op])
             }));
         } else {
             others += 1;
         }
-        if *accepted && latest.get(name.as_str()).is_none_or(|known| known.invoked < grant.invoked) {
+        if *accepted && latest.get(name.as_str()).is_none_or(|known| known.invoked < grant.invoked)
+        {
             latest.insert(name, grant);
         }
     }
     judgement.no_occasion = Some("no former owner wrote after a later one".to_owned());
-    judgement.note = (others > 0).then(|| format!("{} did not follow a later owner's", plural(others, "other write")));
+    judgement.note = (others > 0)
+        .then(|| format!("{} did not follow a later owner's", plural(others, "other write")));
     judgement
 }
 
@@ -71,32 +93,45 @@ pub mod tests {
         let name = grant.key.into();
         let owner = grant.owner.into();
         let token = grant.token.into();
-        edit.add(at, Process::Resource, None, Operation::GuardedWrite { name, owner, token, accepted, greatest: None });
+        edit.add(
+            at,
+            Process::Resource,
+            None,
+            Operation::GuardedWrite { name, owner, token, accepted, greatest: None },
+        );
         Some(grant.key.into())
     }
 
     /// Lets an owner write after the next owner has written.
     fn late_write(real: &Timeline, edit: &mut Edit, accepted: bool) -> Option<String> {
         let pairs = real.names.keys().flat_map(|name| real.names.of(name).windows(2));
-        let is_pair = |pair: &&[AckedGrant]| pair[0].owner != pair[1].owner && pair[0].acked < pair[1].invoked;
+        let is_pair = |pair: &&[AckedGrant]| {
+            pair[0].owner != pair[1].owner && pair[0].acked < pair[1].invoked
+        };
         let pair = edit.pick(pairs.filter(is_pair).filter(|pair| pair[1].fresh))?;
         write(edit, &pair[1], pair[1].acked + 1, true);
         write(edit, &pair[0], pair[1].acked + 2, accepted)
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "a former owner's write is accepted", |real, edit| late_write(real, edit, true)),
+        Mutation::convicted("cp", "a former owner's write is accepted", |real, edit| {
+            late_write(real, edit, true)
+        }),
         Mutation::convicted("cp", "an owner is refused before its lease is due", |real, edit| {
             let (grant, lease) = ran_out(real, edit, false)?;
             write(edit, grant, lease.due() - MS, false)
         }),
-        Mutation::harmless("cp", "a former owner's write is refused", |real, edit| late_write(real, edit, false)),
+        Mutation::harmless("cp", "a former owner's write is refused", |real, edit| {
+            late_write(real, edit, false)
+        }),
         Mutation::harmless("cp", "an owner is refused when its lease is due", |real, edit| {
             let (grant, lease) = ran_out(real, edit, false)?;
             write(edit, grant, lease.due() + 2 * MS, false)
         }),
         Mutation::unknown("cp", "no former owner writes late", |_, edit| {
-            edit.remove(|event| matches!(event.operation, Operation::GuardedWrite { accepted: false, .. }));
+            edit.remove(|event| {
+                matches!(event.operation, Operation::GuardedWrite { accepted: false, .. })
+            });
             Some(String::new())
         }),
     ];

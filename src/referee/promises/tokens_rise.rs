@@ -11,7 +11,8 @@ use crate::run::workload::resources::TokenOrder;
 pub const PROMISE: Promise = Promise {
     id: "tokens-rise",
     title: "Tokens rise from grant to grant",
-    rule: "A new grant of a name has a greater token than every grant of that name which was acknowledged before it was asked for. No two grants of a name have the same token.",
+    rule: "A new grant of a name has a greater token than every grant of that name which was \
+        acknowledged before it was asked for. No two grants of a name have the same token.",
     case: ("later grant", "later grants"),
     applies: |run| run.abilities.tokens,
     promised: |promises| promises.one_order,
@@ -29,7 +30,13 @@ fn judge(timeline: &Timeline) -> Judgement {
     // From the calls, because the timeline takes an owner's equal tokens for one grant.
     let mut by_name: BTreeMap<&str, Vec<NewGrant>> = BTreeMap::new();
     for (call, op) in timeline.ops.iter().enumerate() {
-        if let Operation::Register { name, owner, result: Some(RegisterResult::Granted { token }), .. } = op.operation {
+        if let Operation::Register {
+            name,
+            owner,
+            result: Some(RegisterResult::Granted { token }),
+            ..
+        } = op.operation
+        {
             by_name.entry(name).or_default().extend(TokenOrder::of(token).map(|order| NewGrant {
                 call,
                 owner,
@@ -42,12 +49,20 @@ fn judge(timeline: &Timeline) -> Judgement {
     for grants in by_name.values() {
         for (at, grant) in grants.iter().enumerate() {
             let asked = timeline.ops[grant.call].invoked;
-            let compares = |other: &&NewGrant| timeline.ops[other.call].span().to < asked || other.order == grant.order;
-            let Some(other) = grants[..at].iter().filter(compares).max_by_key(|other| &other.order) else { continue };
+            let compares = |other: &&NewGrant| {
+                timeline.ops[other.call].span().to < asked || other.order == grant.order
+            };
+            let Some(other) = grants[..at].iter().filter(compares).max_by_key(|other| &other.order)
+            else {
+                continue;
+            };
             judgement.add((other.order >= grant.order).then(|| {
                 let NewGrant { owner, token, .. } = grant;
                 let asked = seconds(asked);
-                let text = format!("{owner} got token {token} at {asked}, but {} had got {}", other.owner, other.token);
+                let text = format!(
+                    "{owner} got token {token} at {asked}, but {} had got {}",
+                    other.owner, other.token
+                );
                 Violation::of_call(timeline, grant.call, text, [other.call])
             }));
         }
@@ -65,10 +80,14 @@ pub mod tests {
     /// Gives a grant a token that is near that of the grant before it.
     fn follow(real: &Timeline, edit: &mut Edit, step: i64, same_owner: bool) -> Option<String> {
         let pairs = real.names.keys().flat_map(|name| real.names.of(name).windows(2));
-        let is_pair = |pair: &&[AckedGrant]| pair[0].fresh && pair[1].fresh && pair[0].acked < pair[1].invoked;
+        let is_pair = |pair: &&[AckedGrant]| {
+            pair[0].fresh && pair[1].fresh && pair[0].acked < pair[1].invoked
+        };
         let pair = edit.pick(pairs.filter(is_pair))?;
         let token = (pair[0].token.parse::<i64>().ok()? + step).to_string();
-        let Operation::Register { owner, result, .. } = &mut edit.answer(&real.ops[pair[1].op]).operation else {
+        let Operation::Register { owner, result, .. } =
+            &mut edit.answer(&real.ops[pair[1].op]).operation
+        else {
             return None;
         };
         *result = Some(RegisterResult::Granted { token });
@@ -78,8 +97,12 @@ pub mod tests {
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted("cp", "a token goes back", |real, edit| follow(real, edit, -1, false)),
-        Mutation::convicted("cp", "two owners get one token", |real, edit| follow(real, edit, 0, false)),
-        Mutation::convicted("cp", "an owner gets its token again", |real, edit| follow(real, edit, 0, true)),
+        Mutation::convicted("cp", "two owners get one token", |real, edit| {
+            follow(real, edit, 0, false)
+        }),
+        Mutation::convicted("cp", "an owner gets its token again", |real, edit| {
+            follow(real, edit, 0, true)
+        }),
         Mutation::harmless("cp", "a token rises by one", |real, edit| follow(real, edit, 1, false)),
         Mutation::unknown("cp", "no name is granted twice", |real, edit| {
             for grant in real.names.keys().flat_map(|name| &real.names.of(name)[1..]) {

@@ -20,7 +20,10 @@ use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "watch-exact",
     title: "A watch has each change once, in order",
-    rule: "A watcher begins with a true state. Then every grant and every end of the keys that it asks for reaches it once, in order, with the right owner, token and reason, wherever it continues. It gets nothing that did not happen, and the entries of a lease end in one event.",
+    rule: "A watcher begins with a true state. Then every grant and every end of the keys that it \
+        asks for reaches it once, in order, with the right owner, token and reason, wherever it \
+        continues. It gets nothing that did not happen, and the entries of a lease end in one \
+        event.",
     case: ("change", "changes"),
     applies: |run| run.abilities.watch && run.promises.one_order,
     promised: |promises| promises.one_order,
@@ -70,10 +73,16 @@ struct Truth<'t> {
 fn judge(timeline: &Timeline) -> Judgement {
     let watchers = watchers(timeline);
     let mut judgement = Judgement::default();
-    let segments: Vec<Segment> = watchers.iter().flat_map(|log| segments(timeline, log, &mut judgement)).collect();
+    let segments: Vec<Segment> =
+        watchers.iter().flat_map(|log| segments(timeline, log, &mut judgement)).collect();
     let truth = Truth::of(timeline, &segments);
     for segment in &segments {
-        let mut check = SegmentCheck { truth: &truth, segment, judgement: &mut judgement, convicted: HashSet::new() };
+        let mut check = SegmentCheck {
+            truth: &truth,
+            segment,
+            judgement: &mut judgement,
+            convicted: HashSet::new(),
+        };
         check.state();
         let standing = check.replay();
         check.owed(&standing);
@@ -83,7 +92,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         judgement.doubt = Some("too few streams continued where the last one had ended".to_owned());
     }
     let streams = plural(continued, "stream");
-    judgement.note = Some(format!("{streams} continued at a position, and {resyncs} lost it without a restart"));
+    judgement.note =
+        Some(format!("{streams} continued at a position, and {resyncs} lost it without a restart"));
     judgement
 }
 
@@ -94,7 +104,8 @@ fn resumptions(timeline: &Timeline, watchers: &[WatcherLog]) -> (usize, usize) {
     let mut resyncs = 0;
     for pair in watchers.iter().flat_map(|watcher| watcher.events.windows(2)) {
         match (pair[0].event, pair[1].event) {
-            (_, WatcherEvent::Resync) if was_killed(timeline, pair[1].node, Span { from: 0, to: pair[1].at }) => {}
+            (_, WatcherEvent::Resync)
+                if was_killed(timeline, pair[1].node, Span { from: 0, to: pair[1].at }) => {}
             (_, WatcherEvent::Resync) => resyncs += 1,
             (
                 WatcherEvent::Begun { after: Some(_), .. },
@@ -109,7 +120,11 @@ fn resumptions(timeline: &Timeline, watchers: &[WatcherLog]) -> (usize, usize) {
 }
 
 /// Splits a watcher's events at each state, and convicts those that are out of order.
-fn segments<'t>(timeline: &Timeline, watcher: &'t WatcherLog<'t>, judgement: &mut Judgement) -> Vec<Segment<'t>> {
+fn segments<'t>(
+    timeline: &Timeline,
+    watcher: &'t WatcherLog<'t>,
+    judgement: &mut Judgement,
+) -> Vec<Segment<'t>> {
     let mut all: Vec<Segment> = Vec::new();
     for received in &watcher.events {
         let at = received.at;
@@ -117,11 +132,22 @@ fn segments<'t>(timeline: &Timeline, watcher: &'t WatcherLog<'t>, judgement: &mu
             let from = *from;
             let state = entries.as_slice();
             let events = Vec::new();
-            all.push(Segment { watcher, began: at, from, state, events, position: from, until: at, caught_up: None });
+            all.push(Segment {
+                watcher,
+                began: at,
+                from,
+                state,
+                events,
+                position: from,
+                until: at,
+                caught_up: None,
+            });
         }
         let Some(segment) = all.last_mut() else { continue };
         match received.event {
-            WatcherEvent::Change { revision: Some(revision), changes } if *revision > segment.position => {
+            WatcherEvent::Change { revision: Some(revision), changes }
+                if *revision > segment.position =>
+            {
                 segment.events.push((at, *revision, changes));
                 segment.position = *revision;
                 segment.until = at;
@@ -130,8 +156,13 @@ fn segments<'t>(timeline: &Timeline, watcher: &'t WatcherLog<'t>, judgement: &mu
                 let revision = revision.unwrap_or(0);
                 let position = segment.position;
                 for change in changes {
-                    let got = format!("{watcher} got {} as revision {revision} at {}", describe(change), seconds(at));
-                    let text = format!("{got}, when it had been told of everything up to {position}");
+                    let got = format!(
+                        "{watcher} got {} as revision {revision} at {}",
+                        describe(change),
+                        seconds(at)
+                    );
+                    let text =
+                        format!("{got}, when it had been told of everything up to {position}");
                     let calls = WatchedSlot::of(change).calls(timeline, &change.token);
                     judgement.add(Some(Violation::new(
                         key_of(change),
@@ -160,12 +191,16 @@ fn segments<'t>(timeline: &Timeline, watcher: &'t WatcherLog<'t>, judgement: &mu
 
 impl Revisions {
     fn of(grants: &[(u64, WatchedSlot, &AckedGrant)]) -> Self {
-        let mut acked: Vec<_> = grants.iter().map(|(token, _, grant)| (grant.acked, *token)).collect();
-        let mut invoked: Vec<_> = grants.iter().map(|(token, _, grant)| (grant.invoked, *token)).collect();
+        let mut acked: Vec<_> =
+            grants.iter().map(|(token, _, grant)| (grant.acked, *token)).collect();
+        let mut invoked: Vec<_> =
+            grants.iter().map(|(token, _, grant)| (grant.invoked, *token)).collect();
         acked.sort_unstable();
         invoked.sort_unstable();
         (1..acked.len()).for_each(|at| acked[at].1 = acked[at].1.max(acked[at - 1].1));
-        (1..invoked.len()).rev().for_each(|at| invoked[at - 1].1 = invoked[at - 1].1.min(invoked[at].1));
+        (1..invoked.len())
+            .rev()
+            .for_each(|at| invoked[at - 1].1 = invoked[at - 1].1.min(invoked[at].1));
         Self { acked, invoked }
     }
 
@@ -192,7 +227,8 @@ impl<'t> Truth<'t> {
                 let slot = WatchedSlot { key: grant.key, member: of_group.then_some(grant.owner) };
                 grants.extend(grant.token.parse::<u64>().map(|token| (token, slot, grant)));
             }
-            let keys: BTreeSet<&str> = index.keys().chain(index.all_unanswered().map(|asked| asked.key)).collect();
+            let keys: BTreeSet<&str> =
+                index.keys().chain(index.all_unanswered().map(|asked| asked.key)).collect();
             for end in keys.into_iter().flat_map(|key| index.endings(key)) {
                 if let Operation::Unregister { result, .. } | Operation::Leave { result, .. } =
                     timeline.ops[end.call].operation
@@ -207,10 +243,18 @@ impl<'t> Truth<'t> {
         let mut over = HashMap::new();
         for lease in leased::all(timeline).values() {
             let revoked = lease.history.revoked.and_then(|revoked| Some(revoked.acked?.1));
-            let answered = revoked.into_iter().chain(lease.history.reported_ended.map(|ended| ended.time)).min();
+            let answered = revoked
+                .into_iter()
+                .chain(lease.history.reported_ended.map(|ended| ended.time))
+                .min();
             for leased in &lease.grants {
-                let seen = leased.last_seen(timeline, &horizons).into_iter().map(|[_, next]| next.at);
-                over.extend(seen.chain(answered).min().map(|at| ((leased.grant.key, leased.grant.token), at)));
+                let seen =
+                    leased.last_seen(timeline, &horizons).into_iter().map(|[_, next]| next.at);
+                over.extend(
+                    seen.chain(answered)
+                        .min()
+                        .map(|at| ((leased.grant.key, leased.grant.token), at)),
+                );
             }
         }
         let mut reported = BTreeMap::<u64, Vec<(&WatchedChange, u64)>>::new();
@@ -223,7 +267,9 @@ impl<'t> Truth<'t> {
                         known.push((change, segment.watcher.id));
                     }
                     if change.kind.ends() {
-                        ended.entry((change.key.as_str(), change.token.as_str())).or_insert(*revision);
+                        ended
+                            .entry((change.key.as_str(), change.token.as_str()))
+                            .or_insert(*revision);
                     }
                 }
             }
@@ -243,17 +289,20 @@ impl<'t> Truth<'t> {
         let revoked = lease.and_then(|lease| lease.revoked);
         match change.kind {
             ChangeKind::Ended => slot.grants(timeline).endings(slot.key).iter().any(|end| {
-                let is_meant = end.member == slot.member && end.token().is_none_or(|token| token == change.token);
+                let is_meant = end.member == slot.member
+                    && end.token().is_none_or(|token| token == change.token);
                 let is_call = timeline.ops[end.call].operation.lease().is_none();
                 is_call && is_meant && !end.came_late && has_revision(end.span.from, end.acked)
             }),
-            ChangeKind::Revoked => {
-                revoked.is_some_and(|revoked| has_revision(revoked.invoked, revoked.acked.map(|(_, acked)| acked)))
-            }
+            ChangeKind::Revoked => revoked.is_some_and(|revoked| {
+                has_revision(revoked.invoked, revoked.acked.map(|(_, acked)| acked))
+            }),
             ChangeKind::Expired | ChangeKind::LeaseExpired => {
-                let answer =
-                    revoked.and_then(|revoked| revoked.acked).map(|(at, _)| &timeline.run.events[at].operation);
-                let was_revoked = matches!(answer, Some(Operation::Revoke { result: Some(EndResult::Now), .. }));
+                let answer = revoked
+                    .and_then(|revoked| revoked.acked)
+                    .map(|(at, _)| &timeline.run.events[at].operation);
+                let was_revoked =
+                    matches!(answer, Some(Operation::Revoke { result: Some(EndResult::Now), .. }));
                 !was_revoked && lease.is_some_and(|lease| lease.due() <= at)
             }
             // No call of the workload takes a name over or changes a meta.
@@ -290,7 +339,8 @@ impl<'t> SegmentCheck<'t, '_> {
     /// Returns whether the segment has to include everything that had happened by that time.
     fn reaches(&self, by: u64) -> bool {
         let segment = self.segment;
-        self.truth.revisions.greatest(by) <= segment.position || segment.caught_up.is_some_and(|at| by <= at)
+        self.truth.revisions.greatest(by) <= segment.position
+            || segment.caught_up.is_some_and(|at| by <= at)
     }
 
     /// Checks that the state has the grants of its revision, and no others.
@@ -304,12 +354,20 @@ impl<'t> SegmentCheck<'t, '_> {
         for entry in segment.state {
             let slot = WatchedSlot::of(entry);
             let grants = slot.grants(timeline);
-            let is_answered = grants.of(slot.key).iter().filter(|grant| grant.token == entry.token).any(|grant| {
-                let ends = grants.endings_of(grant).filter(|end| end.token().is_some() || end.span.from > grant.acked);
-                ends.filter_map(|end| end.acked).any(|acked| truth.revisions.greatest(acked) <= segment.from)
-            });
-            let is_reported =
-                truth.ended.get(&(slot.key, entry.token.as_str())).is_some_and(|end| *end <= segment.from);
+            let is_answered =
+                grants.of(slot.key).iter().filter(|grant| grant.token == entry.token).any(
+                    |grant| {
+                        let ends = grants
+                            .endings_of(grant)
+                            .filter(|end| end.token().is_some() || end.span.from > grant.acked);
+                        ends.filter_map(|end| end.acked)
+                            .any(|acked| truth.revisions.greatest(acked) <= segment.from)
+                    },
+                );
+            let is_reported = truth
+                .ended
+                .get(&(slot.key, entry.token.as_str()))
+                .is_some_and(|end| *end <= segment.from);
             let is_later = entry.token.parse::<u64>().is_ok_and(|token| token > segment.from);
             let why = segment.watcher.cannot_get(timeline, entry);
             let why = why.or((is_answered || is_reported).then_some("that grant had ended"));
@@ -322,10 +380,15 @@ impl<'t> SegmentCheck<'t, '_> {
                 );
             }
         }
-        let has: HashSet<_> = segment.state.iter().map(|entry| (entry.key.as_str(), entry.token.as_str())).collect();
-        let made =
-            truth.grants.iter().filter(|(token, slot, _)| *token <= segment.from && segment.watcher.wants(slot.key));
-        for (_, slot, grant) in made.filter(|(_, _, grant)| !has.contains(&(grant.key, grant.token))) {
+        let has: HashSet<_> =
+            segment.state.iter().map(|entry| (entry.key.as_str(), entry.token.as_str())).collect();
+        let made = truth
+            .grants
+            .iter()
+            .filter(|(token, slot, _)| *token <= segment.from && segment.watcher.wants(slot.key));
+        for (_, slot, grant) in
+            made.filter(|(_, _, grant)| !has.contains(&(grant.key, grant.token)))
+        {
             let stands = match truth.ended.get(&(grant.key, grant.token)) {
                 Some(end) => *end > segment.from,
                 None => slot.grants(timeline).may_end_at(grant).is_none_or(|at| at > segment.began),
@@ -345,42 +408,64 @@ impl<'t> SegmentCheck<'t, '_> {
     fn replay(&mut self) -> BTreeMap<WatchedSlot<'t>, &'t WatchedChange> {
         let truth = self.truth;
         let segment = self.segment;
-        let mut standing: BTreeMap<_, _> = segment.state.iter().map(|entry| (WatchedSlot::of(entry), entry)).collect();
+        let mut standing: BTreeMap<_, _> =
+            segment.state.iter().map(|entry| (WatchedSlot::of(entry), entry)).collect();
         for &(at, revision, changes) in &segment.events {
             self.judgement.cases += changes.len();
-            let got = |change| format!("got {} as revision {revision} at {}", describe(change), seconds(at));
+            let got = |change| {
+                format!("got {} as revision {revision} at {}", describe(change), seconds(at))
+            };
             for change in changes {
                 let slot = WatchedSlot::of(change);
                 let mut why = segment.watcher.cannot_get(truth.timeline, change);
                 if change.kind == ChangeKind::Granted {
-                    why = why
-                        .or((change.token != revision.to_string()).then_some("a token is the revision of its grant"));
+                    why = why.or((change.token != revision.to_string())
+                        .then_some("a token is the revision of its grant"));
                     if let Some(former) = standing.insert(slot, change) {
-                        let text =
-                            format!("{}, but never the end of {} (token {})", got(change), former.owner, former.token);
+                        let text = format!(
+                            "{}, but never the end of {} (token {})",
+                            got(change),
+                            former.owner,
+                            former.token
+                        );
                         self.convict(slot, &former.token, Span::at(at), text);
                     }
                 } else {
-                    why = why.or((!truth.explains_end(change, revision, at)).then_some("nothing can have caused that"));
-                    let had =
-                        !change.kind.ends() || standing.remove(&slot).is_some_and(|had| had.token == change.token);
+                    why = why.or((!truth.explains_end(change, revision, at))
+                        .then_some("nothing can have caused that"));
+                    let had = !change.kind.ends()
+                        || standing.remove(&slot).is_some_and(|had| had.token == change.token);
                     why = why.or((!had).then_some("it did not have that grant"));
                 }
                 if let Some(why) = why {
                     let slot = WatchedSlot { key: key_of(change), ..slot };
-                    self.convict(slot, &change.token, Span::at(at), format!("{}, but {why}", got(change)));
+                    self.convict(
+                        slot,
+                        &change.token,
+                        Span::at(at),
+                        format!("{}, but {why}", got(change)),
+                    );
                 }
             }
-            for change in changes.iter().filter(|change| change.kind.is_expiry() || change.kind == ChangeKind::Revoked)
+            for change in changes
+                .iter()
+                .filter(|change| change.kind.is_expiry() || change.kind == ChangeKind::Revoked)
             {
-                for (slot, entry) in
-                    standing.iter().filter(|(_, entry)| entry.lease.is_some() && entry.lease == change.lease)
+                for (slot, entry) in standing
+                    .iter()
+                    .filter(|(_, entry)| entry.lease.is_some() && entry.lease == change.lease)
                 {
-                    let text = format!("{}, without the end of {} (token {})", got(change), entry.owner, entry.token);
+                    let text = format!(
+                        "{}, without the end of {} (token {})",
+                        got(change),
+                        entry.owner,
+                        entry.token
+                    );
                     self.convict(*slot, &entry.token, Span::at(at), text);
                 }
-                let is_announced =
-                    |other: &WatchedChange| other.kind == ChangeKind::LeaseExpired && other.lease == change.lease;
+                let is_announced = |other: &WatchedChange| {
+                    other.kind == ChangeKind::LeaseExpired && other.lease == change.lease
+                };
                 if change.kind.is_expiry() && !changes.iter().any(is_announced) {
                     let text = format!("{}, without the expiry of its lease", got(change));
                     self.convict(WatchedSlot::of(change), &change.token, Span::at(at), text);
@@ -399,10 +484,18 @@ impl<'t> SegmentCheck<'t, '_> {
             at.map_or(&[][..], |at| segment.events[at].2)
         };
         for (token, slot, grant) in &truth.grants {
-            let is_owed = *token > segment.from && (*token <= segment.position || self.reaches(grant.acked));
-            let is_it = |change: &WatchedChange| change.kind == ChangeKind::Granted && WatchedSlot::of(change) == *slot;
+            let is_owed =
+                *token > segment.from && (*token <= segment.position || self.reaches(grant.acked));
+            let is_it = |change: &WatchedChange| {
+                change.kind == ChangeKind::Granted && WatchedSlot::of(change) == *slot
+            };
             if is_owed && segment.watcher.wants(slot.key) && !event(*token).iter().any(is_it) {
-                self.missed(*slot, grant.token, grant.acked, format!("the grant to {} (token {token})", grant.owner));
+                self.missed(
+                    *slot,
+                    grant.token,
+                    grant.acked,
+                    format!("the grant to {} (token {token})", grant.owner),
+                );
             }
         }
         let mut unused: HashMap<WatchedSlot, Vec<(u64, &str)>> = HashMap::new();
@@ -415,36 +508,64 @@ impl<'t> SegmentCheck<'t, '_> {
         for (slot, end) in truth.ends.iter().filter(|(slot, _)| segment.watcher.wants(slot.key)) {
             let acked = end.acked.unwrap_or(u64::MAX);
             let range = truth.revisions.least(end.span.from)..=truth.revisions.greatest(acked);
-            if (*range.start() <= segment.from && end.span.from < segment.began) || !self.reaches(acked) {
+            if (*range.start() <= segment.from && end.span.from < segment.began)
+                || !self.reaches(acked)
+            {
                 continue;
             }
             let events = unused.entry(*slot).or_default();
-            let fits =
-                |(revision, token): &(u64, &str)| range.contains(revision) && end.token().is_none_or(|of| of == *token);
+            let fits = |(revision, token): &(u64, &str)| {
+                range.contains(revision) && end.token().is_none_or(|of| of == *token)
+            };
             if let Some(at) = events.iter().position(fits) {
                 events.remove(at);
                 continue;
             }
-            let is_before =
-                |grant: &&AckedGrant| grant.invoked < acked && slot.member.is_none_or(|own| own == grant.owner);
+            let is_before = |grant: &&AckedGrant| {
+                grant.invoked < acked && slot.member.is_none_or(|own| own == grant.owner)
+            };
             let last = slot.grants(truth.timeline).of(slot.key).iter().rfind(is_before);
-            let what = format!("the event of “{}” at {}", truth.timeline.ops[end.call].describe(), seconds(acked));
-            self.missed(*slot, end.token().or(last.map(|grant| grant.token)).unwrap_or_default(), acked, what);
+            let what = format!(
+                "the event of “{}” at {}",
+                truth.timeline.ops[end.call].describe(),
+                seconds(acked)
+            );
+            self.missed(
+                *slot,
+                end.token().or(last.map(|grant| grant.token)).unwrap_or_default(),
+                acked,
+                what,
+            );
         }
         for (slot, entry) in standing {
-            if let Some(&by) = truth.over.get(&(slot.key, entry.token.as_str())).filter(|by| self.reaches(**by)) {
-                let what =
-                    format!("the end of {} (token {}), which had come by {}", entry.owner, entry.token, seconds(by));
+            if let Some(&by) =
+                truth.over.get(&(slot.key, entry.token.as_str())).filter(|by| self.reaches(**by))
+            {
+                let what = format!(
+                    "the end of {} (token {}), which had come by {}",
+                    entry.owner,
+                    entry.token,
+                    seconds(by)
+                );
                 self.missed(*slot, &entry.token, by, what);
             }
         }
-        let within =
-            truth.reported.range(segment.from.saturating_add(1)..).take_while(|(at, _)| **at <= segment.position);
+        let within = truth
+            .reported
+            .range(segment.from.saturating_add(1)..)
+            .take_while(|(at, _)| **at <= segment.position);
         for (revision, changes) in within {
-            for &(change, other) in changes.iter().filter(|(change, _)| segment.watcher.wants(&change.key)) {
+            for &(change, other) in
+                changes.iter().filter(|(change, _)| segment.watcher.wants(&change.key))
+            {
                 if !event(*revision).contains(change) {
-                    let what = format!("{}, which watcher {other} got as revision {revision}", describe(change));
-                    let next = segment.events.get(segment.events.partition_point(|(_, next, _)| next < revision));
+                    let what = format!(
+                        "{}, which watcher {other} got as revision {revision}",
+                        describe(change)
+                    );
+                    let next = segment
+                        .events
+                        .get(segment.events.partition_point(|(_, next, _)| next < revision));
                     self.missed(
                         WatchedSlot::of(change),
                         &change.token,

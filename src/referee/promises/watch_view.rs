@@ -20,7 +20,11 @@ use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "watch-view",
     title: "A watcher has what its server shows",
-    rule: "A watcher that applies its events to the state that it began with has the names and members that its server shows, each time that the server is observed. An event may be late, until a later grant has reached the watcher or the stream has been silent for a second. Each event changes what the watcher has: only what it has can end, and nothing begins twice. No event is about a grant that nobody asked for.",
+    rule: "A watcher that applies its events to the state that it began with has the names and \
+        members that its server shows, each time that the server is observed. An event may be \
+        late, until a later grant has reached the watcher or the stream has been silent for a \
+        second. Each event changes what the watcher has: only what it has can end, and nothing \
+        begins twice. No event is about a grant that nobody asked for.",
     case: ("view", "views"),
     applies: |run| run.abilities.watch,
     promised: |_| true,
@@ -48,8 +52,16 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut open = 0;
     let mut resumed = 0;
     for watcher in &watchers {
-        let mut check = WatcherCheck { timeline, grants: &grants, watcher, entries: None, convicted: HashSet::new() };
-        for stream in watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. })) {
+        let mut check = WatcherCheck {
+            timeline,
+            grants: &grants,
+            watcher,
+            entries: None,
+            convicted: HashSet::new(),
+        };
+        for stream in
+            watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. }))
+        {
             let cases = judgement.cases;
             open += check.stream(stream, &mut judgement);
             if matches!(stream[0].event, WatcherEvent::Begun { after: Some(_), .. }) {
@@ -58,7 +70,9 @@ fn judge(timeline: &Timeline) -> Judgement {
         }
     }
     let left_out = plural(open, "view");
-    judgement.note = Some(format!("{resumed} after a stream was resumed; left out: {left_out} just before one ended"));
+    judgement.note = Some(format!(
+        "{resumed} after a stream was resumed; left out: {left_out} just before one ended"
+    ));
     judgement
 }
 
@@ -77,7 +91,9 @@ fn effect(change: &WatchedChange) -> Option<(WatchedSlot<'_>, Option<Holding<'_>
 
 fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
     match received.event {
-        WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. } => changes,
+        WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. } => {
+            changes
+        }
         _ => &[],
     }
 }
@@ -89,11 +105,19 @@ impl<'t> WatcherCheck<'t> {
         let begin = stream[0].at;
         let end = stream[stream.len() - 1].at;
         // A machine that loses its power closes nothing, so a stream can outlast its process.
-        let kills = self.timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(&node));
-        let end = kills.map(|fault| fault.felt(end).from).filter(|killed| *killed > begin).fold(end, u64::min);
+        let kills = self
+            .timeline
+            .faults
+            .felt()
+            .filter(|fault| fault.kills() && fault.nodes.contains(&node));
+        let end = kills
+            .map(|fault| fault.felt(end).from)
+            .filter(|killed| *killed > begin)
+            .fold(end, u64::min);
         // With one order, a node may wait for what the watcher has seen elsewhere until its first
         // event. Without, it continues at once or asks for a resync.
-        let is_prompt = !self.timeline.one_order() && !stream.iter().any(|other| *other.event == WatcherEvent::Resync);
+        let is_prompt = !self.timeline.one_order()
+            && !stream.iter().any(|other| *other.event == WatcherEvent::Resync);
         let begins = |received: &&ReceivedEvent| match received.event {
             WatcherEvent::State { .. } => true,
             WatcherEvent::Begun { after: Some(_), .. } => is_prompt && self.entries.is_some(),
@@ -101,11 +125,16 @@ impl<'t> WatcherCheck<'t> {
             _ => false,
         };
         let from = stream.iter().find(begins).map_or(u64::MAX, |first| first.at);
-        let views = self.timeline.views_from(from).take_while(|seen| seen.at < end).filter(|seen| seen.node == node);
+        let views = self
+            .timeline
+            .views_from(from)
+            .take_while(|seen| seen.at < end)
+            .filter(|seen| seen.node == node);
         let mut rest = stream;
         let mut open = 0;
         for seen in views {
-            let (earlier, later) = rest.split_at(rest.partition_point(|received| received.at <= seen.from));
+            let (earlier, later) =
+                rest.split_at(rest.partition_point(|received| received.at <= seen.from));
             earlier.iter().for_each(|received| self.apply(received, judgement));
             rest = later;
             match self.delivered(seen, later) {
@@ -129,7 +158,12 @@ impl<'t> WatcherCheck<'t> {
             if let Some(why) = why.or(self.false_end(received, change))
                 && self.convicted.insert((slot, None, holding))
             {
-                let text = format!("{} got {} at {}, but {why}", self.watcher, describe(change), seconds(received.at));
+                let text = format!(
+                    "{} got {} at {}, but {why}",
+                    self.watcher,
+                    describe(change),
+                    seconds(received.at)
+                );
                 let calls = slot.calls(self.timeline, &change.token);
                 judgement.add(Some(Violation::new(slot.key, text, Span::at(received.at), calls)));
             }
@@ -148,7 +182,9 @@ impl<'t> WatcherCheck<'t> {
         let has_it = had.is_some_and(|(_, token)| change.of_group || *token == change.token);
         match change.kind {
             ChangeKind::Granted => has_it.then_some("it had that entry already"),
-            ChangeKind::Expired | ChangeKind::Revoked if change.lease.is_none() => Some("the entry had no lease"),
+            ChangeKind::Expired | ChangeKind::Revoked if change.lease.is_none() => {
+                Some("the entry had no lease")
+            }
             _ => (!has_it).then_some("it did not have that entry"),
         }
     }
@@ -158,7 +194,10 @@ impl<'t> WatcherCheck<'t> {
     fn false_end(&self, received: &ReceivedEvent, change: &WatchedChange) -> Option<&'static str> {
         let timeline = self.timeline;
         let slot = WatchedSlot::of(change);
-        let grant = self.grants.get(&(slot.key, change.token.as_str())).filter(|_| change.kind == ChangeKind::Ended)?;
+        let grant = self
+            .grants
+            .get(&(slot.key, change.token.as_str()))
+            .filter(|_| change.kind == ChangeKind::Ended)?;
         let next = timeline.views_from(received.at).find(|seen| seen.node == received.node)?.view;
         // A view has no tokens of members, so it may show a later join.
         let is_shown = slot.member.is_none() && next.names.get(slot.key)?.1 == change.token;
@@ -180,21 +219,32 @@ impl<'t> WatcherCheck<'t> {
                 since = since.max(received.at);
             }
             changes_of(received).iter().any(is_newer)
-                || (received.at >= silence.to && !timeline.faults.stopped_within(seen.node, silence))
+                || (received.at >= silence.to
+                    && !timeline.faults.stopped_within(seen.node, silence))
         })
     }
 
     /// Compares a view with the watcher's entries, and with what the next events make of them.
-    fn compare(&mut self, seen: &Observation<'t>, next: &[ReceivedEvent<'t>], judgement: &mut Judgement) {
+    fn compare(
+        &mut self,
+        seen: &Observation<'t>,
+        next: &[ReceivedEvent<'t>],
+        judgement: &mut Judgement,
+    ) {
         let Some(entries) = &self.entries else { return };
         let View { names, groups, .. } = seen.view;
         let show = |slot: &WatchedSlot<'t>| match slot.member {
             Some(member) => groups.get(slot.key)?.contains(member).then_some((member, "")),
             None => names.get(slot.key).map(|(owner, token)| (owner.as_str(), token.as_str())),
         };
-        let members =
-            groups.iter().flat_map(|(key, members)| members.iter().map(move |member| (key, Some(member.as_str()))));
-        let slots = names.keys().map(|key| (key, None)).chain(members).map(|(key, member)| WatchedSlot { key, member });
+        let members = groups.iter().flat_map(|(key, members)| {
+            members.iter().map(move |member| (key, Some(member.as_str())))
+        });
+        let slots = names
+            .keys()
+            .map(|key| (key, None))
+            .chain(members)
+            .map(|(key, member)| WatchedSlot { key, member });
         let lacking = slots.filter(|slot| !entries.contains_key(slot)).map(|slot| (slot, None));
         let both = entries.iter().map(|(slot, had)| (*slot, Some(*had))).chain(lacking);
         let watcher = self.watcher;
@@ -202,14 +252,23 @@ impl<'t> WatcherCheck<'t> {
         judgement.cases += 1;
         for (slot, had) in both.filter(|(slot, _)| watcher.wants(slot.key)) {
             let shown = show(&slot);
-            if shown != had && !coming.contains(&(slot, shown)) && self.convicted.insert((slot, shown, had)) {
+            if shown != had
+                && !coming.contains(&(slot, shown))
+                && self.convicted.insert((slot, shown, had))
+            {
                 let span = Span { from: seen.from, to: next[next.len() - 1].at };
                 judgement.violations.push(self.violation(seen, slot, [shown, had], span));
             }
         }
     }
 
-    fn violation(&self, seen: &Observation, slot: WatchedSlot, both: [Option<Holding>; 2], span: Span) -> Violation {
+    fn violation(
+        &self,
+        seen: &Observation,
+        slot: WatchedSlot,
+        both: [Option<Holding>; 2],
+        span: Span,
+    ) -> Violation {
         let [shown, had] = both.map(|holding| match (holding, slot.member) {
             (Some(_), Some(member)) => format!("the member {member}"),
             (None, Some(member)) => format!("no member {member}"),
@@ -221,13 +280,22 @@ impl<'t> WatcherCheck<'t> {
         let watcher = self.watcher;
         let until = seconds(span.to);
         let text = format!(
-            "server {node} showed {shown} at {at}, but its {watcher} had {had}, and no event said so by {until}"
+            "server {node} showed {shown} at {at}, but its {watcher} had {had}, and no event said \
+             so by {until}"
         );
         let grants = slot.grants(self.timeline).of(slot.key);
-        let last = grants.iter().rfind(|grant| slot.member == Some(grant.owner) && grant.invoked < seen.at);
-        let tokens = both.into_iter().flatten().map(|(_, token)| token).chain(last.map(|grant| grant.token));
+        let last = grants
+            .iter()
+            .rfind(|grant| slot.member == Some(grant.owner) && grant.invoked < seen.at);
+        let tokens =
+            both.into_iter().flatten().map(|(_, token)| token).chain(last.map(|grant| grant.token));
         let calls = tokens.flat_map(|token| slot.calls(self.timeline, token));
-        Violation::new(slot.key, text, span, calls.filter(|call| self.timeline.ops[*call].invoked < span.to))
+        Violation::new(
+            slot.key,
+            text,
+            span,
+            calls.filter(|call| self.timeline.ops[*call].invoked < span.to),
+        )
     }
 }
 
@@ -251,24 +319,33 @@ pub mod tests {
     ) -> Option<((Process, ReceivedEvent<'a>), &'a WatchedChange)> {
         let mut places = Vec::new();
         for watcher in watchers(real) {
-            for stream in watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. })) {
+            for stream in
+                watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. }))
+            {
                 let changes = || {
-                    stream
-                        .iter()
-                        .flat_map(|received| changes_of(received).iter().map(move |change| (*received, change)))
+                    stream.iter().flat_map(|received| {
+                        changes_of(received).iter().map(move |change| (*received, change))
+                    })
                 };
                 for (received, change) in changes().filter(|(_, change)| fits(change)) {
-                    let around = Span { from: received.at.saturating_sub(SECOND), to: received.at + SECOND };
+                    let around =
+                        Span { from: received.at.saturating_sub(SECOND), to: received.at + SECOND };
                     let near = changes().filter(|(other, _)| around.touches(Span::at(other.at)));
-                    let is_alone =
-                        near.filter(|(_, other)| WatchedSlot::of(other) == WatchedSlot::of(change)).count() == 1;
-                    let Some(seen) = real.views_from(received.at).find(|seen| seen.node == received.node) else {
+                    let is_alone = near
+                        .filter(|(_, other)| WatchedSlot::of(other) == WatchedSlot::of(change))
+                        .count()
+                        == 1;
+                    let Some(seen) =
+                        real.views_from(received.at).find(|seen| seen.node == received.node)
+                    else {
                         continue;
                     };
-                    let mut later = changes()
-                        .filter_map(|(other, change)| Some((other.at, real.grant(&change.key, &change.token)?)));
-                    let goes_on =
-                        later.any(|(at, grant)| grant.fresh && grant.invoked > seen.at + 300 * MS && at < around.to);
+                    let mut later = changes().filter_map(|(other, change)| {
+                        Some((other.at, real.grant(&change.key, &change.token)?))
+                    });
+                    let goes_on = later.any(|(at, grant)| {
+                        grant.fresh && grant.invoked > seen.at + 300 * MS && at < around.to
+                    });
                     if is_alone && goes_on && stream[0].at < around.from {
                         places.push(((Process::Watcher(watcher.id), received), change));
                     }
@@ -281,99 +358,171 @@ pub mod tests {
     /// Keeps one lasting change from one watcher.
     fn withhold(real: &Timeline, edit: &mut Edit, ends: bool, of_group: bool) -> Option<String> {
         let is_kind = |kind: ChangeKind| {
-            if ends { matches!(kind, ChangeKind::Ended | ChangeKind::Expired) } else { kind == ChangeKind::Granted }
+            if ends {
+                matches!(kind, ChangeKind::Ended | ChangeKind::Expired)
+            } else {
+                kind == ChangeKind::Granted
+            }
         };
-        let ((watcher, _), change) = lasting(real, edit, |change| is_kind(change.kind) && change.of_group == of_group)?;
+        let ((watcher, _), change) =
+            lasting(real, edit, |change| is_kind(change.kind) && change.of_group == of_group)?;
         drop_changes(edit, Some(watcher), |other| other == change);
         Some(change.key.clone())
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a name is said to end and to begin again between two views", |real, edit| {
-            let stays = |change: &WatchedChange| {
-                let grant = real.grant(&change.key, &change.token).filter(|_| change.kind == ChangeKind::Granted);
-                grant.is_some_and(|grant| real.names.may_end_at(grant).is_none() && !real.is_recorded_loser(grant))
-            };
-            let ((watcher, received), change) = lasting(real, edit, stays)?;
-            let changes = vec![WatchedChange { kind: ChangeKind::Ended, ..change.clone() }, change.clone()];
-            let event = Operation::Watched(WatcherEvent::Change { revision: None, changes });
-            edit.add(received.at + 1, watcher, Some(received.node), event);
-            Some(change.key.clone())
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a name is said to end and to begin again between two views",
+            |real, edit| {
+                let stays = |change: &WatchedChange| {
+                    let grant = real
+                        .grant(&change.key, &change.token)
+                        .filter(|_| change.kind == ChangeKind::Granted);
+                    grant.is_some_and(|grant| {
+                        real.names.may_end_at(grant).is_none() && !real.is_recorded_loser(grant)
+                    })
+                };
+                let ((watcher, received), change) = lasting(real, edit, stays)?;
+                let changes = vec![
+                    WatchedChange { kind: ChangeKind::Ended, ..change.clone() },
+                    change.clone(),
+                ];
+                let event = Operation::Watched(WatcherEvent::Change { revision: None, changes });
+                edit.add(received.at + 1, watcher, Some(received.node), event);
+                Some(change.key.clone())
+            },
+        ),
         Mutation::convicted("cp,ap", "a watcher misses a registration", |real, edit| {
             withhold(real, edit, false, false)
         }),
         Mutation::convicted("cp,ap", "a watcher misses the end of a name", |real, edit| {
             withhold(real, edit, true, false)
         }),
-        Mutation::convicted("cp,ap", "a watcher misses a join", |real, edit| withhold(real, edit, false, true)),
-        Mutation::convicted("cp,ap", "a watcher misses a leave", |real, edit| withhold(real, edit, true, true)),
+        Mutation::convicted("cp,ap", "a watcher misses a join", |real, edit| {
+            withhold(real, edit, false, true)
+        }),
+        Mutation::convicted("cp,ap", "a watcher misses a leave", |real, edit| {
+            withhold(real, edit, true, true)
+        }),
         Mutation::convicted("cp,ap", "no event is about a name", |real, edit| {
-            let (_, change) = lasting(real, edit, |change| change.kind == ChangeKind::Granted && !change.of_group)?;
+            let (_, change) = lasting(real, edit, |change| {
+                change.kind == ChangeKind::Granted && !change.of_group
+            })?;
             drop_changes(edit, None, |change| !change.of_group);
             Some(change.key.clone())
         }),
         Mutation::convicted("cp,ap", "no change is ever sent", |real, edit| {
             // Early in the first streams: their silence has to last, and the next may have a state.
-            let shown = real.views_from(0).take_while(|seen| seen.at < 1_300 * MS).flat_map(|seen| &seen.view.names);
+            let shown = real
+                .views_from(0)
+                .take_while(|seen| seen.at < 1_300 * MS)
+                .flat_map(|seen| &seen.view.names);
             let grants = shown.filter_map(|(name, (_, token))| real.grant(name, token));
             let grant = edit.pick(grants.filter(|grant| grant.invoked > 300 * MS))?;
             drop_changes(edit, None, |_| true);
             Some(grant.key.into())
         }),
-        Mutation::convicted("cp,ap", "watchers are told of an end that no view has", |real, edit| {
-            let (_, granted) = lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
-            let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
-            rewrite(edit, None, |changes| changes.extend(changes.contains(granted).then(|| end.clone())));
-            Some(granted.key.clone())
-        }),
-        Mutation::convicted("cp,ap", "an event has an owner that nobody asked for", |real, edit| {
-            let (_, change) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
-            rewrite(edit, None, |changes| {
-                changes.iter_mut().filter(|other| *other == change).for_each(|other| other.owner.push('x'))
-            });
-            Some(change.key.clone())
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "watchers are told of an end that no view has",
+            |real, edit| {
+                let (_, granted) =
+                    lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
+                let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
+                rewrite(edit, None, |changes| {
+                    changes.extend(changes.contains(granted).then(|| end.clone()))
+                });
+                Some(granted.key.clone())
+            },
+        ),
+        Mutation::convicted(
+            "cp,ap",
+            "an event has an owner that nobody asked for",
+            |real, edit| {
+                let (_, change) =
+                    pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
+                rewrite(edit, None, |changes| {
+                    changes
+                        .iter_mut()
+                        .filter(|other| *other == change)
+                        .for_each(|other| other.owner.push('x'))
+                });
+                Some(change.key.clone())
+            },
+        ),
         Mutation::convicted("cp,ap", "the state after a resync is empty", |real, edit| {
-            let ((process, received), change) = lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
-            for event in [WatcherEvent::Resync, WatcherEvent::State { revision: None, entries: Vec::new() }] {
+            let ((process, received), change) =
+                lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
+            for event in
+                [WatcherEvent::Resync, WatcherEvent::State { revision: None, entries: Vec::new() }]
+            {
                 edit.add(received.at + 1, process, Some(received.node), Operation::Watched(event));
             }
             Some(change.key.clone())
         }),
         Mutation::convicted("cp,ap", "a change comes twice", |real, edit| {
             let (_, change) = lasting(real, edit, |change| effect(change).is_some())?;
-            rewrite(edit, None, |changes| changes.extend(changes.contains(change).then(|| change.clone())));
+            rewrite(edit, None, |changes| {
+                changes.extend(changes.contains(change).then(|| change.clone()))
+            });
             Some(change.key.clone())
         }),
-        Mutation::convicted("cp,ap", "an entry without a lease expires and comes back", |real, edit| {
-            let (_, granted) =
-                lasting(real, edit, |change| change.kind == ChangeKind::Granted && change.lease.is_none())?;
-            let both = [WatchedChange { kind: ChangeKind::Expired, ..granted.clone() }, granted.clone()];
-            rewrite(edit, None, |changes| {
-                changes.extend(changes.contains(granted).then(|| both.clone()).into_iter().flatten())
-            });
-            Some(granted.key.clone())
-        }),
-        Mutation::harmless("cp,ap", "a watcher reads ever more slowly, until it is seconds behind", |real, edit| {
-            let watcher = Process::Watcher(edit.pick(watchers(real))?.id);
-            edit.remove(|event| event.process == watcher && event.time > 2 * SECOND);
-            edit.events.iter_mut().filter(|event| event.process == watcher).for_each(|event| event.time *= 2);
-            Some(String::new())
-        }),
-        Mutation::harmless("ap", "an entry expires, and comes back with its lease", |real, edit| {
-            let (_, granted) =
-                lasting(real, edit, |change| change.kind == ChangeKind::Granted && change.lease.is_some())?;
-            let both = [WatchedChange { kind: ChangeKind::Expired, ..granted.clone() }, granted.clone()];
-            rewrite(edit, None, |changes| {
-                if let Some(at) = changes.iter().position(|other| other == granted) {
-                    changes.splice(at + 1..at + 1, both.clone());
-                }
-            });
-            Some(granted.key.clone())
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "an entry without a lease expires and comes back",
+            |real, edit| {
+                let (_, granted) = lasting(real, edit, |change| {
+                    change.kind == ChangeKind::Granted && change.lease.is_none()
+                })?;
+                let both = [
+                    WatchedChange { kind: ChangeKind::Expired, ..granted.clone() },
+                    granted.clone(),
+                ];
+                rewrite(edit, None, |changes| {
+                    changes.extend(
+                        changes.contains(granted).then(|| both.clone()).into_iter().flatten(),
+                    )
+                });
+                Some(granted.key.clone())
+            },
+        ),
+        Mutation::harmless(
+            "cp,ap",
+            "a watcher reads ever more slowly, until it is seconds behind",
+            |real, edit| {
+                let watcher = Process::Watcher(edit.pick(watchers(real))?.id);
+                edit.remove(|event| event.process == watcher && event.time > 2 * SECOND);
+                edit.events
+                    .iter_mut()
+                    .filter(|event| event.process == watcher)
+                    .for_each(|event| event.time *= 2);
+                Some(String::new())
+            },
+        ),
+        Mutation::harmless(
+            "ap",
+            "an entry expires, and comes back with its lease",
+            |real, edit| {
+                let (_, granted) = lasting(real, edit, |change| {
+                    change.kind == ChangeKind::Granted && change.lease.is_some()
+                })?;
+                let both = [
+                    WatchedChange { kind: ChangeKind::Expired, ..granted.clone() },
+                    granted.clone(),
+                ];
+                rewrite(edit, None, |changes| {
+                    if let Some(at) = changes.iter().position(|other| other == granted) {
+                        changes.splice(at + 1..at + 1, both.clone());
+                    }
+                });
+                Some(granted.key.clone())
+            },
+        ),
         Mutation::unknown("cp,ap", "no watcher gets a state", |_, edit| {
-            edit.remove(|event| matches!(event.operation, Operation::Watched(WatcherEvent::State { .. })));
+            edit.remove(|event| {
+                matches!(event.operation, Operation::Watched(WatcherEvent::State { .. }))
+            });
             Some(String::new())
         }),
     ];

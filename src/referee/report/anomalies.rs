@@ -79,10 +79,14 @@ pub(super) fn of(
     };
     for promise in &found.promises {
         for violation in promise.violations.iter().take(LISTED_MAX) {
-            let is_this =
-                |(period, name): &&(TwoOwners, &str)| *name == violation.key && period.0 == ms(violation.span.from);
-            let number =
-                two_owners.iter().find(is_this).filter(|_| promise.id == "one-owner").map(|(period, _)| period.2);
+            let is_this = |(period, name): &&(TwoOwners, &str)| {
+                *name == violation.key && period.0 == ms(violation.span.from)
+            };
+            let number = two_owners
+                .iter()
+                .find(is_this)
+                .filter(|_| promise.id == "one-owner")
+                .map(|(period, _)| period.2);
             list.add(promise, violation, number);
         }
     }
@@ -120,10 +124,13 @@ impl Lister<'_> {
         let mut wanted = violation.calls.clone();
         wanted.sort_unstable();
         wanted.dedup();
-        let calls: Vec<usize> = wanted.iter().take(CALLS_MAX).filter_map(|op| self.cite(*op)).collect();
+        let calls: Vec<usize> =
+            wanted.iter().take(CALLS_MAX).filter_map(|op| self.cite(*op)).collect();
         let history = format!("{}/{HISTORY_FILE}", self.run.header.system);
-        let is_of_checker =
-            matches!(promise.id, "linearizable-names" | "linearizable-groups" | "linearizable-registers");
+        let is_of_checker = matches!(
+            promise.id,
+            "linearizable-names" | "linearizable-groups" | "linearizable-registers"
+        );
         self.made.list.push(Anomaly {
             kind: promise.title.to_owned(),
             key: violation.key.clone(),
@@ -137,7 +144,11 @@ impl Lister<'_> {
             cut: calls.len() < wanted.len(),
             calls,
             check: match is_of_checker {
-                true => format!("quorate check --explain --key={} {}", quote(&violation.key), quote(&history)),
+                true => format!(
+                    "quorate check --explain --key={} {}",
+                    quote(&violation.key),
+                    quote(&history)
+                ),
                 false => "quorate check --explain .".to_owned(),
             },
         });
@@ -151,7 +162,8 @@ impl Lister<'_> {
         let of = &self.timeline.ops[op];
         let (invoked, ended) = *self.ends.get(&of.index)?;
         let raw = |at: usize| serde_json::value::to_raw_value(&self.run.events[at]).ok();
-        let events: Vec<Box<RawValue>> = [Some(invoked), ended].into_iter().flatten().filter_map(raw).collect();
+        let events: Vec<Box<RawValue>> =
+            [Some(invoked), ended].into_iter().flatten().filter_map(raw).collect();
         let text = of.describe();
         let bytes = text.len() + 80 + events.iter().map(|event| event.get().len()).sum::<usize>();
         self.left = self.left.checked_sub(bytes)?;

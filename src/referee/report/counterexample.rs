@@ -44,10 +44,14 @@ pub struct CitedRequest {
 impl ShortestCounterexample {
     /// Chooses the violation with the fewest requests, among those that a client saw if there are
     /// any. Groups lose a tie, because their member lists are long. Then the earliest one wins.
-    pub(super) fn among<'v>(timeline: &Timeline, violations: impl IntoIterator<Item = &'v Violation>) -> Option<Self> {
+    pub(super) fn among<'v>(
+        timeline: &Timeline,
+        violations: impl IntoIterator<Item = &'v Violation>,
+    ) -> Option<Self> {
         let shortest = violations.into_iter().min_by_key(|violation| {
             let calls = distinct_calls(violation);
-            let is_of_group = calls.iter().any(|call| matches!(timeline.ops[*call].key(), ObjectKey::Group(_)));
+            let is_of_group =
+                calls.iter().any(|call| matches!(timeline.ops[*call].key(), ObjectKey::Group(_)));
             (violation.culprit.is_none(), calls.is_empty(), calls.len(), is_of_group)
         })?;
         Some(Self::of(timeline, shortest))

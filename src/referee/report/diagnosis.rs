@@ -78,66 +78,148 @@ const STATE: &[&str] = &[
 ];
 
 impl Symptom {
-    const fn always(promise: &'static str, words: &'static str, explains: &'static [&[&str]]) -> Self {
+    const fn always(
+        promise: &'static str,
+        words: &'static str,
+        explains: &'static [&[&str]],
+    ) -> Self {
         Self { promise, wording: Wording::Always(words), explains }
     }
 }
 
 const SYMPTOMS: &[Symptom] = &[
-    Symptom { promise: "nothing-lost", wording: Wording::Checked(split_commit), explains: &[READS, STATE] },
-    Symptom { promise: "nothing-lost", wording: Wording::Checked(permanent_loss), explains: &[READS, STATE] },
-    Symptom::always("answers-fit", "sent a response that does not match its request", &[READS, STATE]),
+    Symptom {
+        promise: "nothing-lost",
+        wording: Wording::Checked(split_commit),
+        explains: &[READS, STATE],
+    },
+    Symptom {
+        promise: "nothing-lost",
+        wording: Wording::Checked(permanent_loss),
+        explains: &[READS, STATE],
+    },
+    Symptom::always(
+        "answers-fit",
+        "sent a response that does not match its request",
+        &[READS, STATE],
+    ),
     Symptom::always("no-early-expiry", "expired a lease too early", &[READS, STATE]),
-    Symptom::always("one-owner", "gave one name to two owners at the same time (split brain)", &[READS, STATE]),
-    Symptom::always("nothing-invented", "returned data that no accepted request can have written", &[READS, STATE]),
+    Symptom::always(
+        "one-owner",
+        "gave one name to two owners at the same time (split brain)",
+        &[READS, STATE],
+    ),
+    Symptom::always(
+        "nothing-invented",
+        "returned data that no accepted request can have written",
+        &[READS, STATE],
+    ),
     Symptom::always("tokens-rise", "issued fencing tokens that do not increase", &[READS, STATE]),
-    Symptom::always("no-lease-revives", "revived a lease that had expired or was revoked", &[READS, STATE]),
-    Symptom::always("linearizable-writes", "is not linearizable: its writes contradict each other", &[READS, STATE]),
+    Symptom::always(
+        "no-lease-revives",
+        "revived a lease that had expired or was revoked",
+        &[READS, STATE],
+    ),
+    Symptom::always(
+        "linearizable-writes",
+        "is not linearizable: its writes contradict each other",
+        &[READS, STATE],
+    ),
     Symptom { promise: "fresh-reads", wording: Wording::Checked(stale_reads), explains: &[READS] },
-    Symptom { promise: "linearizable-registers", wording: Wording::Checked(lost_values), explains: &[READS] },
-    Symptom { promise: "linearizable-registers", wording: Wording::Checked(stale_values), explains: &[READS] },
-    Symptom { promise: "linearizable-registers", wording: Wording::Checked(no_valid_order), explains: &[READS] },
-    Symptom { promise: "linearizable-names", wording: Wording::Checked(no_valid_order), explains: &[READS] },
-    Symptom { promise: "linearizable-groups", wording: Wording::Checked(no_valid_order), explains: &[READS] },
+    Symptom {
+        promise: "linearizable-registers",
+        wording: Wording::Checked(lost_values),
+        explains: &[READS],
+    },
+    Symptom {
+        promise: "linearizable-registers",
+        wording: Wording::Checked(stale_values),
+        explains: &[READS],
+    },
+    Symptom {
+        promise: "linearizable-registers",
+        wording: Wording::Checked(no_valid_order),
+        explains: &[READS],
+    },
+    Symptom {
+        promise: "linearizable-names",
+        wording: Wording::Checked(no_valid_order),
+        explains: &[READS],
+    },
+    Symptom {
+        promise: "linearizable-groups",
+        wording: Wording::Checked(no_valid_order),
+        explains: &[READS],
+    },
     Symptom::always("minority-refuses", "responded to writes without a majority", &[]),
     Symptom::always("nothing-lost", "lost a write on at least one server", &[READS, STATE]),
-    Symptom::always("nothing-resurrected", "showed an entry after it had been deleted", &[READS, STATE]),
+    Symptom::always(
+        "nothing-resurrected",
+        "showed an entry after it had been deleted",
+        &[READS, STATE],
+    ),
     Symptom::always("never-goes-back", "let a server go back to an older state", &[]),
-    Symptom::always("one-certain-owner", "let two clients be certain that they own one name", &[STATE]),
-    Symptom::always("stale-owners-fenced", "issued fencing tokens that did not protect a resource", &[]),
+    Symptom::always(
+        "one-certain-owner",
+        "let two clients be certain that they own one name",
+        &[STATE],
+    ),
+    Symptom::always(
+        "stale-owners-fenced",
+        "issued fencing tokens that did not protect a resource",
+        &[],
+    ),
     Symptom::always("no-member-twice", "listed a group member twice", &[]),
-    Symptom::always("agreement", "did not converge: its servers kept disagreeing", &[&["one-record-per-loser"]]),
-    Symptom::always("one-record-per-loser", "has missing or wrong conflict records", &[&["losers-notified"]]),
+    Symptom::always(
+        "agreement",
+        "did not converge: its servers kept disagreeing",
+        &[&["one-record-per-loser"]],
+    ),
+    Symptom::always(
+        "one-record-per-loser",
+        "has missing or wrong conflict records",
+        &[&["losers-notified"]],
+    ),
     Symptom::always("losers-notified", "did not correctly notify the loser of a conflict", &[]),
     Symptom::always("digests-match", "misreported what a lease holds", &[]),
     Symptom::always("watch-exact", "sent a watcher a wrong sequence of events", &[&["watch-view"]]),
     Symptom::always("watch-view", "let a watcher's state differ from that of its server", &[]),
     Symptom::always("no-late-expiry", "expired a lease too late", &[]),
-    Symptom::always("serves-again", "had a server that was unavailable with no fault in force", &[&["all-answer"]]),
-    Symptom::always("majority-goes-on", "failed writes although a majority of its servers was connected", &[]),
+    Symptom::always(
+        "serves-again",
+        "had a server that was unavailable with no fault in force",
+        &[&["all-answer"]],
+    ),
+    Symptom::always(
+        "majority-goes-on",
+        "failed writes although a majority of its servers was connected",
+        &[],
+    ),
     Symptom::always("all-answer", "failed requests at a server that was up", &[]),
 ];
 
 /// Returns the problems of a run, the most fundamental one first.
 pub(super) fn problems(timeline: &Timeline, promises: &[JudgedPromise]) -> Vec<Problem> {
-    let violated = promises.iter().filter(|promise| promise.counts() && promise.verdict == Verdict::Violated);
+    let violated =
+        promises.iter().filter(|promise| promise.counts() && promise.verdict == Verdict::Violated);
     let mut unexplained: Vec<&JudgedPromise> = violated.collect();
     let mut problems = Vec::new();
     for symptom in SYMPTOMS {
-        let Some(at) = unexplained.iter().position(|promise| promise.id == symptom.promise) else { continue };
+        let Some(at) = unexplained.iter().position(|promise| promise.id == symptom.promise) else {
+            continue;
+        };
         let cause = unexplained[at];
         let evidence = match symptom.wording {
-            Wording::Always(words) => {
-                ShortestCounterexample::among(timeline, &cause.violations).map(|example| (words.to_owned(), example))
-            }
+            Wording::Always(words) => ShortestCounterexample::among(timeline, &cause.violations)
+                .map(|example| (words.to_owned(), example)),
             Wording::Checked(check) => check(timeline, cause),
         };
         let Some((words, counterexample)) = evidence else { continue };
 
         unexplained.remove(at);
         let explained = symptom.explains.concat();
-        let consequences =
-            unexplained.extract_if(.., |other| explained.contains(&other.id) && are_related(cause, other));
+        let consequences = unexplained
+            .extract_if(.., |other| explained.contains(&other.id) && are_related(cause, other));
         problems.push(Problem {
             promise: cause.id,
             title: cause.title,
@@ -151,25 +233,31 @@ pub(super) fn problems(timeline: &Timeline, promises: &[JudgedPromise]) -> Vec<P
 
 /// Returns whether two guarantees were ever violated on the same key, or at the same time.
 fn are_related(one: &JudgedPromise, other: &JudgedPromise) -> bool {
-    let overlaps = |violation: &Violation| other.violations.iter().any(|other| other.span.touches(violation.span));
+    let overlaps = |violation: &Violation| {
+        other.violations.iter().any(|other| other.span.touches(violation.span))
+    };
     !one.keys().is_disjoint(&other.keys()) || one.violations.iter().any(overlaps)
 }
 
 /// Finds a transaction of a teaching model that some servers committed and the others aborted.
 fn split_commit(timeline: &Timeline, losses: &JudgedPromise) -> Option<Evidence> {
     let registrations = interrupted::find(timeline);
-    let splits = registrations.iter().filter_map(|InterruptedRegistration { name, owner, outcome }| {
-        let InterruptionOutcome::Split { committed, aborted } = outcome else { return None };
-        let interruption = timeline.run.fact(&interruption_fact(name, owner))?;
-        let of_name = losses.violations.iter().filter(|violation| violation.key == *name);
-        let mut counterexample = ShortestCounterexample::among(timeline, of_name)?;
-        counterexample.explain(interruption);
+    let splits =
+        registrations.iter().filter_map(|InterruptedRegistration { name, owner, outcome }| {
+            let InterruptionOutcome::Split { committed, aborted } = outcome else { return None };
+            let interruption = timeline.run.fact(&interruption_fact(name, owner))?;
+            let of_name = losses.violations.iter().filter(|violation| violation.key == *name);
+            let mut counterexample = ShortestCounterexample::among(timeline, of_name)?;
+            counterexample.explain(interruption);
 
-        let committed = servers(committed);
-        let aborted = servers(aborted);
-        let words = format!("had a split brain: {committed} committed a write to {name}, but {aborted} aborted it");
-        Some((words, counterexample))
-    });
+            let committed = servers(committed);
+            let aborted = servers(aborted);
+            let words = format!(
+                "had a split brain: {committed} committed a write to {name}, but {aborted} aborted \
+                 it"
+            );
+            Some((words, counterexample))
+        });
     splits.min_by_key(|(_, example)| (!example.has_culprit(), example.requests.len()))
 }
 
@@ -186,32 +274,44 @@ fn permanent_loss(timeline: &Timeline, losses: &JudgedPromise) -> Option<Evidenc
     let lost: Vec<&Violation> = losses.violations.iter().filter(is_permanent).collect();
     let words = format!("lost at least {}", plural(lost.len(), "acknowledged write"));
     let mut counterexample = ShortestCounterexample::among(timeline, lost)?;
-    counterexample
-        .explain("No request deleted the acknowledged entry, and it was still missing at the end of the run.");
+    counterexample.explain(
+        "No request deleted the acknowledged entry, and it was still missing at the end of the \
+         run.",
+    );
     Some((words, counterexample))
 }
 
 fn is_name_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
     let owners = timeline.final_owners(grant.key);
-    let is_missing = !owners.is_empty() && owners.iter().all(|last| last.owner != Some(grant.owner));
+    let is_missing =
+        !owners.is_empty() && owners.iter().all(|last| last.owner != Some(grant.owner));
     is_missing && timeline.names.may_end_at(grant).is_none()
 }
 
 fn is_member_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
     let Some(from) = timeline.final_from(ObjectKey::Group(grant.key)) else { return false };
-    let in_reads = timeline.last_reads(ObjectKey::Group(grant.key), from).map(
-        |op| matches!(op.operation, Operation::Members { result: Some(list), .. } if list.members.contains(grant.owner)),
-    );
+    let in_reads = timeline.last_reads(ObjectKey::Group(grant.key), from).map(|op| {
+        matches!(
+            op.operation,
+            Operation::Members { result: Some(list), .. } if list.members.contains(grant.owner)
+        )
+    });
     let lists = timeline.views_from(from).map(|seen| seen.view.groups.get(grant.key));
-    let in_views = lists.map(|members| members.is_some_and(|members| members.contains(grant.owner)));
+    let in_views =
+        lists.map(|members| members.is_some_and(|members| members.contains(grant.owner)));
     let is_listed: Vec<bool> = in_reads.chain(in_views).collect();
-    !is_listed.is_empty() && !is_listed.contains(&true) && timeline.groups.may_end_at(grant).is_none()
+    !is_listed.is_empty()
+        && !is_listed.contains(&true)
+        && timeline.groups.may_end_at(grant).is_none()
 }
 
 fn stale_reads(timeline: &Timeline, reads: &JudgedPromise) -> Option<Evidence> {
-    let words = format!("is not linearizable: it served {}", plural(reads.violations.len(), "stale read"));
+    let words =
+        format!("is not linearizable: it served {}", plural(reads.violations.len(), "stale read"));
     let mut counterexample = ShortestCounterexample::among(timeline, &reads.violations)?;
-    counterexample.explain("The read began after the write had been acknowledged, but it returned an older state.");
+    counterexample.explain(
+        "The read began after the write had been acknowledged, but it returned an older state.",
+    );
     Some((words, counterexample))
 }
 
@@ -219,8 +319,13 @@ fn stale_reads(timeline: &Timeline, reads: &JudgedPromise) -> Option<Evidence> {
 fn lost_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
     let healed = timeline.faults.last_heal()?;
     let lost = promise.violations.iter().filter_map(|violation| {
-        let is_response = |op: &ClientOp| op.key().as_str() == violation.key && op.acked().is_some();
-        let last = timeline.ops.iter().rposition(is_response).filter(|last| timeline.ops[*last].invoked > healed)?;
+        let is_response =
+            |op: &ClientOp| op.key().as_str() == violation.key && op.acked().is_some();
+        let last = timeline
+            .ops
+            .iter()
+            .rposition(is_response)
+            .filter(|last| timeline.ops[*last].invoked > healed)?;
         let at_end = missed_write(timeline, last)?;
         // The first read that shows the loss is closer to its cause.
         let first = violation.culprit.and_then(|read| missed_write(timeline, read));
@@ -228,16 +333,25 @@ fn lost_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence>
         Some(first.filter(|first| returned(first) == returned(&at_end)).unwrap_or(at_end))
     });
     let lost: Vec<Violation> = lost.collect();
-    let words = format!("is not linearizable: it lost at least {}", plural(lost.len(), "acknowledged write"));
+    let words = format!(
+        "is not linearizable: it lost at least {}",
+        plural(lost.len(), "acknowledged write")
+    );
     let mut counterexample = ShortestCounterexample::among(timeline, &lost)?;
-    counterexample.explain("The acknowledged write was still missing when the key was read at the end of the run.");
+    counterexample.explain(
+        "The acknowledged write was still missing when the key was read at the end of the run.",
+    );
     Some((words, counterexample))
 }
 
 fn stale_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
-    let stale = promise.violations.iter().filter_map(|violation| missed_write(timeline, violation.culprit?));
+    let stale = promise
+        .violations
+        .iter()
+        .filter_map(|violation| missed_write(timeline, violation.culprit?));
     let stale: Vec<Violation> = stale.collect();
-    let words = format!("is not linearizable: it served at least {}", plural(stale.len(), "stale read"));
+    let words =
+        format!("is not linearizable: it served at least {}", plural(stale.len(), "stale read"));
     Some((words, ShortestCounterexample::among(timeline, &stale)?))
 }
 
@@ -246,24 +360,38 @@ fn stale_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence
 fn missed_write(timeline: &Timeline, read: usize) -> Option<Violation> {
     let reader = &timeline.ops[read];
     let Operation::Read { result: Some(result), .. } = reader.operation else { return None };
-    let writes = || timeline.ops.iter().enumerate().filter(|(_, op)| op.key() == reader.key() && op.changes());
+    let writes = || {
+        timeline.ops.iter().enumerate().filter(|(_, op)| op.key() == reader.key() && op.changes())
+    };
     let source = match result {
         ReadResult::Missing => None,
         ReadResult::Value(returned) => Some(writes().find(|(_, op)| {
-            matches!(op.operation, Operation::Write { value, .. } | Operation::Cas { to: value, .. } if value == returned)
+            matches!(
+                op.operation,
+                Operation::Write { value, .. } | Operation::Cas { to: value, .. }
+                    if value == returned
+            )
         })?),
     };
     let written = source.map_or(Some(0), |(_, op)| op.acked())?;
-    let (missed, _) =
-        writes().rfind(|(_, op)| op.invoked > written && op.acked().is_some_and(|acked| acked < reader.invoked))?;
-    let text = "the read began after the write had been acknowledged, but it returned an older state";
-    Some(Violation::of_call(timeline, read, text, source.map(|(call, _)| call).into_iter().chain([missed])))
+    let (missed, _) = writes().rfind(|(_, op)| {
+        op.invoked > written && op.acked().is_some_and(|acked| acked < reader.invoked)
+    })?;
+    let text =
+        "the read began after the write had been acknowledged, but it returned an older state";
+    Some(Violation::of_call(
+        timeline,
+        read,
+        text,
+        source.map(|(call, _)| call).into_iter().chain([missed]),
+    ))
 }
 
 fn no_valid_order(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
     let counterexample = ShortestCounterexample::among(timeline, &promise.violations)?;
     let key = &counterexample.key;
-    let words = format!("is not linearizable: no order of the requests for {key} explains their responses");
+    let words =
+        format!("is not linearizable: no order of the requests for {key} explains their responses");
     Some((words, counterexample))
 }
 

@@ -106,12 +106,14 @@ impl Findings {
     /// Returns whether linearizable reads of members were promised and found. Then servers whose
     /// own lists differ only lag behind, and no client gets an old list.
     pub fn serves_no_old_list(&self) -> bool {
-        self.promise("linearizable-groups").is_some_and(|promise| promise.counts() && promise.verdict == Verdict::Holds)
+        self.promise("linearizable-groups")
+            .is_some_and(|promise| promise.counts() && promise.verdict == Verdict::Holds)
     }
 }
 
 fn has_member_lists(timeline: &Timeline) -> bool {
-    timeline.run.abilities.groups && timeline.views.windows(2).any(|pair| pair[0].node != pair[1].node)
+    timeline.run.abilities.groups
+        && timeline.views.windows(2).any(|pair| pair[0].node != pair[1].node)
 }
 
 fn count_records(timeline: &Timeline) -> Option<RecordCount> {
@@ -127,7 +129,8 @@ pub fn analyse(run: &FinishedRun) -> Findings {
     let timeline = Timeline::of(run);
     let promises = promises::judge_all(&timeline);
     let doubts = coverage::doubts(&timeline);
-    let worst = promises.iter().filter(|promise| promise.counts()).map(|promise| promise.verdict).max();
+    let worst =
+        promises.iter().filter(|promise| promise.counts()).map(|promise| promise.verdict).max();
     let at_best = if doubts.is_empty() { Verdict::Holds } else { Verdict::Unknown };
     let faults = timeline.faults.all.iter().map(|fault| FaultFound {
         id: fault.id,
@@ -151,7 +154,12 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         doubts,
         operations: timeline.ops.len(),
         faults: faults.collect(),
-        stalls_ms: timeline.stalls.all().iter().map(|stall| (ms(stall.from), ms(stall.to))).collect(),
+        stalls_ms: timeline
+            .stalls
+            .all()
+            .iter()
+            .map(|stall| (ms(stall.from), ms(stall.to)))
+            .collect(),
         duplicates: owners::find_duplicates(&timeline),
         stale_reads: stale::find(&timeline),
         conflicts: conflicts::find(&timeline),

@@ -28,7 +28,9 @@ impl Opening {
     /// Describes the faults of the system that met most, and says so of each one that met fewer.
     pub fn of(judged: &JudgedRuns) -> Self {
         let runs = judged.set.runs.iter().zip(&judged.findings);
-        let Some((run, most)) = runs.max_by_key(|(_, found)| (installed(found).count(), is_touched(found))) else {
+        let Some((run, most)) =
+            runs.max_by_key(|(_, found)| (installed(found).count(), is_touched(found)))
+        else {
             return Self { faults: "Nothing was run.".to_owned(), systems: Vec::new() };
         };
         let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
@@ -37,7 +39,9 @@ impl Opening {
             if let Some(servers) = run.fact(SERVERS) {
                 let rest = words.replace(TO_SERVERS_UP, " at nodes that were up");
                 let and = if rest.contains(", and ") { "" } else { "and " };
-                words = format!("ran on only {servers} of them with clients on the others, {and}{rest}");
+                words = format!(
+                    "ran on only {servers} of them with clients on the others, {and}{rest}"
+                );
             }
             match alike.iter_mut().find(|(_, other)| *other == words) {
                 Some((names, _)) => names.push(&found.system),
@@ -45,7 +49,11 @@ impl Opening {
             }
         }
         Self {
-            faults: format!("{}, {}.", servers(run.header.nodes.len()), faults(most, &judged.findings)),
+            faults: format!(
+                "{}, {}.",
+                servers(run.header.nodes.len()),
+                faults(most, &judged.findings)
+            ),
             systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
         }
     }
@@ -66,10 +74,14 @@ pub(super) fn advice(judged: &JudgedRuns) -> Option<&'static str> {
 }
 
 fn servers(nodes: usize) -> String {
-    const WORDS: [&str; 9] = ["One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine"];
+    const WORDS: [&str; 9] =
+        ["One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine"];
     match nodes {
         1 => "One server".to_owned(),
-        n => format!("{} servers", WORDS.get(n.wrapping_sub(1)).map_or(n.to_string(), |word| (*word).to_owned())),
+        n => format!(
+            "{} servers",
+            WORDS.get(n.wrapping_sub(1)).map_or(n.to_string(), |word| (*word).to_owned())
+        ),
     }
 }
 
@@ -84,26 +96,41 @@ fn is_touched(found: &Findings) -> bool {
 fn faults(found: &Findings, all: &[Findings]) -> String {
     let mut times: Vec<(FaultKind, usize)> = Vec::new();
     for fault in installed(found) {
-        let Some(kind) = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == fault.kind) else { continue };
+        let Some(kind) = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == fault.kind) else {
+            continue;
+        };
         match times.iter_mut().find(|(other, _)| *other == kind) {
             Some((_, times)) => *times += 1,
             None => times.push((kind, 1)),
         }
     }
     if times.is_empty() {
-        return if is_touched(found) { "with faults that may not have taken hold" } else { "without faults" }
-            .to_owned();
+        return if is_touched(found) {
+            "with faults that may not have taken hold"
+        } else {
+            "without faults"
+        }
+        .to_owned();
     }
     if times.len() > KINDS_NAMED {
-        return format!("put through {} of {} kinds", plural(installed(found).count(), "fault"), times.len());
+        return format!(
+            "put through {} of {} kinds",
+            plural(installed(found).count(), "fault"),
+            times.len()
+        );
     }
     let phrases = times.into_iter().map(|(kind, times)| {
         // The sentence is about all systems, also those without a leader.
-        let mut of_kind = all.iter().flat_map(installed).filter(|fault| fault.kind == kind.as_str());
+        let mut of_kind =
+            all.iter().flat_map(installed).filter(|fault| fault.kind == kind.as_str());
         let phrase = match of_kind.all(|fault| fault.leader.is_some()) {
             true => kind.spec().phrase.to_owned(),
             false if kind == FaultKind::Transfer => "leaders (if any) changed".to_owned(),
-            false => kind.spec().phrase.replace("the leader's", "one").replace("the leader", "one of them"),
+            false => kind
+                .spec()
+                .phrase
+                .replace("the leader's", "one")
+                .replace("the leader", "one of them"),
         };
         match times {
             n if n == 1 || kind.has_several_steps() => phrase,
@@ -116,7 +143,8 @@ fn faults(found: &Findings, all: &[Findings]) -> String {
 
 /// Returns the words that keep a reader from thinking that `found` met the faults of `most`.
 fn fewer_faults(found: &Findings, most: &Findings) -> String {
-    let met = installed(most).filter(|fault| installed(found).any(|own| own.id == fault.id)).count();
+    let met =
+        installed(most).filter(|fault| installed(found).any(|own| own.id == fault.id)).count();
     let is_unsure = found.faults.iter().any(|fault| fault.state == FaultState::Indeterminate);
     let for_certain = if is_unsure { " for certain" } else { "" };
     match (met, installed(most).count()) {
@@ -129,7 +157,9 @@ fn fewer_faults(found: &Findings, most: &Findings) -> String {
 /// Describes what clients got from a system, in words that follow its name.
 pub(super) fn behaviour(found: &Findings) -> String {
     let mut clauses = Vec::new();
-    if let Some(registers) = found.promise("linearizable-registers").filter(|_| found.verdict == Verdict::Holds) {
+    if let Some(registers) =
+        found.promise("linearizable-registers").filter(|_| found.verdict == Verdict::Holds)
+    {
         return format!("was linearizable on all {}", plural(registers.cases, "key"));
     }
     if majority_kept_working(found) {
@@ -140,12 +170,17 @@ pub(super) fn behaviour(found: &Findings) -> String {
     let reads_lagged = found.stale_reads.stale > 0 && found.allows_lagging_reads();
     if reads_lagged {
         let age = duration(found.stale_reads.age_max_ms);
-        clauses.push(format!("served {} (up to {age} old)", plural(found.stale_reads.stale, "stale read")));
+        clauses.push(format!(
+            "served {} (up to {age} old)",
+            plural(found.stale_reads.stale, "stale read")
+        ));
     }
     // Below a violation, this clause would either repeat a consequence or sound like a pass.
     if found.has_names() && (found.problems.is_empty() || !found.claims("one-owner")) {
         clauses.push(match time_with_two_owners(found) {
-            Some(time) => format!("{} had two owners {time}", plural(found.duplicates.names, "name")),
+            Some(time) => {
+                format!("{} had two owners {time}", plural(found.duplicates.names, "name"))
+            }
             None => "no name had two owners".to_owned(),
         });
     }
@@ -169,7 +204,8 @@ pub(super) fn behaviour(found: &Findings) -> String {
 /// Returns whether the majority acknowledged writes in every partition, and as soon as it had to.
 fn majority_kept_working(found: &Findings) -> bool {
     let majority = found.availability.of(Period::LargeSide);
-    let was_in_time = found.promise("majority-goes-on").is_some_and(|promise| promise.verdict == Verdict::Holds);
+    let was_in_time =
+        found.promise("majority-goes-on").is_some_and(|promise| promise.verdict == Verdict::Holds);
     was_in_time && majority.cuts > 0 && majority.cuts_without_ack == 0
 }
 
@@ -183,14 +219,22 @@ fn join_clauses(clauses: &[String]) -> String {
 
 /// Names the sides that acknowledged no write in some of the cuts.
 fn outages(found: &Findings) -> Option<String> {
-    let of =
-        |(side, name)| Some(format!("on the {name} side in {}", some_cuts_without_ack(found.availability.of(side))?));
-    let sides: Vec<String> =
-        [(Period::SmallSide, "small"), (Period::LargeSide, "large")].into_iter().filter_map(of).collect();
+    let of = |(side, name)| {
+        Some(format!(
+            "on the {name} side in {}",
+            some_cuts_without_ack(found.availability.of(side))?
+        ))
+    };
+    let sides: Vec<String> = [(Period::SmallSide, "small"), (Period::LargeSide, "large")]
+        .into_iter()
+        .filter_map(of)
+        .collect();
     // Under `--faults stress`, most partitions end before the majority has to have a new leader.
     let partitions = found.availability.of(Period::LargeSide).cuts;
     let is_excused = found.promise("majority-goes-on").is_some_and(|promise| {
-        promise.verdict == Verdict::Holds && promise.cases < partitions && of((Period::LargeSide, "large")).is_some()
+        promise.verdict == Verdict::Holds
+            && promise.cases < partitions
+            && of((Period::LargeSide, "large")).is_some()
     });
     let excuse = if is_excused { " (some were too short for an election)" } else { "" };
     (!sides.is_empty()).then(|| format!("acknowledged no write {}{excuse}", sides.join(" and ")))
@@ -201,13 +245,19 @@ fn answers(found: &Findings) -> String {
     let small = of(Period::SmallSide);
     let large = of(Period::LargeSide);
     let not_counted = of(Period::NotCounted).calls;
-    let all = found.availability.periods.values().map(|counts| counts.calls.all() - counts.calls.answered);
+    let all = found
+        .availability
+        .periods
+        .values()
+        .map(|counts| counts.calls.all() - counts.calls.answered);
     let excused = not_counted.all() - not_counted.answered;
     let dropped = found.availability.dropped;
     let were_up = if excused > dropped { TO_SERVERS_UP } else { "" };
     let but_dropped = match dropped {
         0 => String::new(),
-        dropped => format!(" (not counting {} that the referee dropped)", plural(dropped, "answer")),
+        dropped => {
+            format!(" (not counting {} that the referee dropped)", plural(dropped, "answer"))
+        }
     };
     match all.sum::<usize>() - excused {
         _ if found.operations == not_counted.all() => format!("got no call{were_up}"),
@@ -222,7 +272,11 @@ fn answers(found: &Findings) -> String {
         _ if large.writes.is_none_of_some() => "acknowledged no write on the large side".to_owned(),
         failed => {
             let calls = found.operations - not_counted.all();
-            format!("answered {} of {}{were_up}{but_dropped}", calls - failed, plural(calls, "call"))
+            format!(
+                "answered {} of {}{were_up}{but_dropped}",
+                calls - failed,
+                plural(calls, "call")
+            )
         }
     }
 }

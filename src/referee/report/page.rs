@@ -46,10 +46,14 @@ pub(super) fn html(judged: &JudgedRuns) -> io::Result<String> {
     // Users choose the names, and `</script` or `<!--` would end the data early.
     let data = serde_json::to_string(&page_data(judged))?.replace('<', "\\u003c");
     // The data comes last, so that nothing is replaced inside it.
-    let frame =
-        PAGE.replacen("/*STYLE*/", &[web::STYLE, STYLE].concat(), 1).replacen("/*SCRIPT*/", &web::bundle(MODULES), 1);
-    let (before, after) =
-        frame.split_once("/*DATA*/").ok_or_else(|| io::Error::other("the page has no place for data"))?;
+    let frame = PAGE.replacen("/*STYLE*/", &[web::STYLE, STYLE].concat(), 1).replacen(
+        "/*SCRIPT*/",
+        &web::bundle(MODULES),
+        1,
+    );
+    let (before, after) = frame
+        .split_once("/*DATA*/")
+        .ok_or_else(|| io::Error::other("the page has no place for data"))?;
     Ok([before, &data, after].concat())
 }
 
@@ -137,7 +141,8 @@ struct Silence {
 
 fn page_data(judged: &JudgedRuns) -> Page<'_> {
     let set = &judged.set;
-    let timelines: Vec<(Timeline, &Findings)> = set.runs.iter().map(Timeline::of).zip(&judged.findings).collect();
+    let timelines: Vec<(Timeline, &Findings)> =
+        set.runs.iter().map(Timeline::of).zip(&judged.findings).collect();
     let wanted = rows::choose_names(&timelines);
     let groups = rows::choose_groups(timelines.iter().map(|(timeline, _)| timeline));
     let contested = |name: &str| {
@@ -164,7 +169,9 @@ fn page_data(judged: &JudgedRuns) -> Page<'_> {
             .runs
             .iter()
             .zip(&timelines)
-            .map(|(run, (timeline, found))| system(run, timeline, found, &wanted, &groups, set.runs.len()))
+            .map(|(run, (timeline, found))| {
+                system(run, timeline, found, &wanted, &groups, set.runs.len())
+            })
             .collect(),
         groups,
     }
@@ -187,7 +194,8 @@ fn system<'a>(
         decides: found.decides,
         verdict: found.verdict,
         problems: &found.problems,
-        counterexample_rows: viewed_name.map(|name| rows::rows_of(timeline, found, name, &two_owners)),
+        counterexample_rows: viewed_name
+            .map(|name| rows::rows_of(timeline, found, name, &two_owners)),
         kept: prose::promise_counts(found),
         headline: prose::headline(found),
         notes: prose::notes(run, found),
@@ -198,15 +206,31 @@ fn system<'a>(
         stalls: &found.stalls_ms,
         leaders: leaders(timeline),
         silent: run.header.nodes.iter().map(|node| silent(timeline, *node, |_| true)).collect(),
-        blocked: run.header.nodes.iter().map(|node| silent(timeline, *node, availability::is_write)).collect(),
+        blocked: run
+            .header
+            .nodes
+            .iter()
+            .map(|node| silent(timeline, *node, availability::is_write))
+            .collect(),
         availability: &found.availability.seconds,
-        latency: found.latency.seconds.iter().map(|s| s.map(|q| (q.p50_ms, q.p99_ms, q.max_ms))).collect(),
+        latency: found
+            .latency
+            .seconds
+            .iter()
+            .map(|s| s.map(|q| (q.p50_ms, q.p99_ms, q.max_ms)))
+            .collect(),
         divergence: divergence(&found.convergence.divergence),
-        heals: found.convergence.heals.iter().map(|heal| (heal.at_ms, heal.agreed_after_ms)).collect(),
+        heals: found
+            .convergence
+            .heals
+            .iter()
+            .map(|heal| (heal.at_ms, heal.agreed_after_ms))
+            .collect(),
         names: rows::name_rows(timeline, found, wanted, &two_owners, rows::MARKS_MAX / systems),
         groups: rows::group_rows(timeline, groups, rows::STRETCHES_MAX / systems),
-        disagreements: (found.member_disagreements.as_ref())
-            .map(|all| all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()),
+        disagreements: (found.member_disagreements.as_ref()).map(|all| {
+            all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()
+        }),
         small_side_serves_no_list: found.availability.small_side_serves_no_list(),
         serves_no_old_list: found.serves_no_old_list(),
         has_views: run.abilities.views,
@@ -237,12 +261,17 @@ fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
 fn divergence(points: &[Point]) -> Vec<(f64, usize, usize)> {
     let mut changes: Vec<(f64, usize, usize)> = Vec::new();
     for point in points {
-        if changes.last().is_none_or(|last| (last.1, last.2) != (point.distinct_views, point.differing_keys)) {
+        if changes
+            .last()
+            .is_none_or(|last| (last.1, last.2) != (point.distinct_views, point.differing_keys))
+        {
             changes.push((point.at_ms, point.distinct_views, point.differing_keys));
         }
     }
     let stretch = changes.len().div_ceil(STEPS_MAX).max(1);
-    let worst = |of: &[(f64, usize, usize)]| of.iter().copied().max_by_key(|(_, views, keys)| (*views, *keys));
+    let worst = |of: &[(f64, usize, usize)]| {
+        of.iter().copied().max_by_key(|(_, views, keys)| (*views, *keys))
+    };
     let mut steps: Vec<_> = changes.chunks(stretch).filter_map(worst).collect();
     steps.extend(points.last().map(|last| (last.at_ms, last.distinct_views, last.differing_keys)));
     steps
@@ -264,13 +293,17 @@ fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
 /// Returns when a node that was up answered none of the chosen calls: from the first call that
 /// failed until the last one had, or until the next answer.
 fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -> Vec<Silence> {
-    let calls: Vec<&ClientOp> = timeline.ops.iter().filter(|op| op.node == Some(node) && is_chosen(op)).collect();
-    let mut answers: Vec<u64> = calls.iter().filter_map(|op| op.acked()).chain([0, timeline.run_end()]).collect();
+    let calls: Vec<&ClientOp> =
+        timeline.ops.iter().filter(|op| op.node == Some(node) && is_chosen(op)).collect();
+    let mut answers: Vec<u64> =
+        calls.iter().filter_map(|op| op.acked()).chain([0, timeline.run_end()]).collect();
     answers.sort_unstable();
     let silence = |pair: &[u64]| {
         let from = |at: u64| calls.partition_point(|op| op.invoked < at);
         let between = calls[from(pair[0])..from(pair[1])].iter();
-        let failed: Vec<_> = between.filter(|op| op.acked().is_none() && availability::counts(timeline, op)).collect();
+        let failed: Vec<_> = between
+            .filter(|op| op.acked().is_none() && availability::counts(timeline, op))
+            .collect();
         let mut count = OutcomeCount::default();
         failed.iter().for_each(|op| count.add(op));
         let first = failed.first()?.invoked;

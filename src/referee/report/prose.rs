@@ -12,7 +12,10 @@ use crate::run::finished::FinishedRun;
 use crate::run::system::{MODEL, interruption_fact};
 
 /// Returns the promises that count, and have this verdict.
-pub(super) fn with_verdict(found: &Findings, verdict: Verdict) -> impl Iterator<Item = &JudgedPromise> {
+pub(super) fn with_verdict(
+    found: &Findings,
+    verdict: Verdict,
+) -> impl Iterator<Item = &JudgedPromise> {
     found.promises.iter().filter(move |promise| promise.counts() && promise.verdict == verdict)
 }
 
@@ -29,7 +32,8 @@ pub(super) fn promise_counts(found: &Findings) -> String {
         (of(Verdict::Holds), "kept"),
         (not_tested(found), "not tested"),
     ];
-    let mut parts: Vec<String> = counts.iter().filter(|(n, _)| *n > 0).map(|(n, word)| format!("{n} {word}")).collect();
+    let mut parts: Vec<String> =
+        counts.iter().filter(|(n, _)| *n > 0).map(|(n, word)| format!("{n} {word}")).collect();
     if !found.doubts.is_empty() {
         parts.push("run in doubt".to_owned());
     }
@@ -60,7 +64,8 @@ pub(super) fn linearizability(found: &Findings) -> &'static str {
 /// Describes the verdict in a few words.
 pub(super) fn headline(found: &Findings) -> String {
     // Titles are sentences of their own.
-    let titles = |verdict| with_verdict(found, verdict).map(|promise| format!("“{}”", promise.title));
+    let titles =
+        |verdict| with_verdict(found, verdict).map(|promise| format!("“{}”", promise.title));
     match (found.verdict, not_tested(found)) {
         (Verdict::Holds, 0) => "kept every promise".to_owned(),
         (Verdict::Holds, n) => format!("kept every promise that was tested ({n} not tested)"),
@@ -69,7 +74,8 @@ pub(super) fn headline(found: &Findings) -> String {
             format!("broke {}: {}", plural(broken.len(), "promise"), broken.join(", "))
         }
         (Verdict::Unknown, _) => {
-            let reasons: Vec<String> = found.doubts.iter().cloned().chain(titles(Verdict::Unknown)).collect();
+            let reasons: Vec<String> =
+                found.doubts.iter().cloned().chain(titles(Verdict::Unknown)).collect();
             let none = "it makes no promise that the run tested".to_owned();
             format!("cannot tell: {}", if reasons.is_empty() { none } else { reasons.join("; ") })
         }
@@ -82,7 +88,10 @@ pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
         .then(|| format!("The run may have missed more: {}.", found.doubts.join("; ")));
     let stalls = longest_stall(found).map(|longest| {
         let times = plural(found.stalls_ms.len(), "time");
-        format!("The machine stalled {times}, for up to {}. The figures include that.", duration(longest))
+        format!(
+            "The machine stalled {times}, for up to {}. The figures include that.",
+            duration(longest)
+        )
     });
     [doubts, stalls, interrupted(run, found)].into_iter().flatten().collect()
 }
@@ -104,22 +113,31 @@ fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
             examples.push(registration);
         }
     }
-    let sentences = examples.iter().map(|InterruptedRegistration { name, owner, outcome }| match outcome {
-        InterruptionOutcome::Split { committed, aborted } => format!(
-            "A cut split the registration of {name} by {owner}: {} committed it, {} aborted it, and they still differed at the end.",
-            servers(committed),
-            servers(aborted)
-        ),
-        InterruptionOutcome::Locked { node } => format!(
-            "A cut left the registration of {name} by {owner} undecided: server {node} had the name locked, and served no read of it during the cut."
-        ),
-        InterruptionOutcome::Finished => {
-            format!("A cut interrupted the registration of {name} by {owner}, which took effect all the same.")
-        }
-        InterruptionOutcome::Overwritten { by } => {
-            format!("A cut interrupted the registration of {name} by {owner}, and {by} got the name instead.")
-        }
-    });
+    let sentences =
+        examples.iter().map(|InterruptedRegistration { name, owner, outcome }| match outcome {
+            InterruptionOutcome::Split { committed, aborted } => format!(
+                "A cut split the registration of {name} by {owner}: {} committed it, {} aborted \
+                 it, and they still differed at the end.",
+                servers(committed),
+                servers(aborted)
+            ),
+            InterruptionOutcome::Locked { node } => format!(
+                "A cut left the registration of {name} by {owner} undecided: server {node} had the \
+                 name locked, and served no read of it during the cut."
+            ),
+            InterruptionOutcome::Finished => {
+                format!(
+                    "A cut interrupted the registration of {name} by {owner}, which took effect \
+                     all the same."
+                )
+            }
+            InterruptionOutcome::Overwritten { by } => {
+                format!(
+                    "A cut interrupted the registration of {name} by {owner}, and {by} got the \
+                     name instead."
+                )
+            }
+        });
     let sentences = sentences.zip(&examples).map(|(sentence, example)| {
         match run.fact(&interruption_fact(&example.name, &example.owner)) {
             Some(message) => format!("{sentence} {message}"),

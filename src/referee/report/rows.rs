@@ -156,7 +156,8 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     // Violations have their own timeline. So another name opens the comparison only if it shows
     // that a system allows two owners, and this name does not.
     let permissive = timelines.iter().filter(|(_, found)| !found.claims("one-owner"));
-    let duplicates: Vec<&Duplicate> = permissive.flat_map(|(_, found)| &found.duplicates.list).collect();
+    let duplicates: Vec<&Duplicate> =
+        permissive.flat_map(|(_, found)| &found.duplicates.list).collect();
     if duplicates.is_empty() || duplicates.iter().any(|duplicate| duplicate.name == CONTESTED[0]) {
         put(CONTESTED[0], Class::Demonstration);
     }
@@ -176,7 +177,10 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
         for op in &timeline.ops {
             if let Operation::Register { name, .. } = op.operation {
                 wanted.insert((op.side, name));
-                if [Side::Minority, Side::Majority].iter().all(|side| wanted.contains(&(Some(*side), name))) {
+                if [Side::Minority, Side::Majority]
+                    .iter()
+                    .all(|side| wanted.contains(&(Some(*side), name)))
+                {
                     put(name, Class::Wanted);
                 }
             }
@@ -196,7 +200,13 @@ pub(super) fn rows_of<'a>(
     two_owners: &[(TwoOwners, &'a str)],
 ) -> NameRows<'a> {
     let mut shown = Vec::new();
-    let nodes = timeline.run.header.nodes.iter().map(|node| node_row(timeline, *node, name, &mut shown)).collect();
+    let nodes = timeline
+        .run
+        .header
+        .nodes
+        .iter()
+        .map(|node| node_row(timeline, *node, name, &mut shown))
+        .collect();
     let owners = owner_rows(timeline, name);
     let records = found.conflicts.list.iter().filter(|record| record.name == name);
     NameRows {
@@ -205,13 +215,22 @@ pub(super) fn rows_of<'a>(
         shown,
         calls: calls(timeline, name),
         calls_made: timeline.ops.iter().filter(|op| op.key() == ObjectKey::Name(name)).count(),
-        stale: if found.allows_lagging_reads() { stale_periods(timeline, found, name) } else { Vec::new() },
+        stale: if found.allows_lagging_reads() {
+            stale_periods(timeline, found, name)
+        } else {
+            Vec::new()
+        },
         more_owners: owners.len().saturating_sub(OWNERS_MAX),
         owners: owners.into_iter().take(OWNERS_MAX).collect(),
-        two_owners: two_owners.iter().filter(|(_, of)| *of == name).map(|(period, _)| *period).collect(),
+        two_owners: two_owners
+            .iter()
+            .filter(|(_, of)| *of == name)
+            .map(|(period, _)| *period)
+            .collect(),
         resolutions: records
             .map(|record| Resolution {
-                at: resolved_at(timeline, name, &record.loser_token).unwrap_or(ms(record.first_seen)),
+                at: resolved_at(timeline, name, &record.loser_token)
+                    .unwrap_or(ms(record.first_seen)),
                 id: &record.id,
                 winner: &record.winner,
                 loser: &record.loser,
@@ -250,7 +269,9 @@ fn node_row<'a>(
 }
 
 /// Joins observations that showed the same into stretches: from, to, what was shown.
-pub(super) fn stretches(looks: impl Iterator<Item = (u64, Option<usize>)>) -> Vec<(f64, f64, usize)> {
+pub(super) fn stretches(
+    looks: impl Iterator<Item = (u64, Option<usize>)>,
+) -> Vec<(f64, f64, usize)> {
     let mut row = Vec::new();
     let mut open: Option<(u64, u64, usize)> = None;
     for (at, now) in looks {
@@ -336,7 +357,8 @@ fn acked_bar<'a>(timeline: &Timeline, grant: &AckedGrant<'a>) -> GrantBar<'a> {
 
 /// Returns a registration that was never answered, until its owner learns more.
 fn unanswered_bar<'a>(timeline: &Timeline, unanswered: &GrantRequest<'a>) -> GrantBar<'a> {
-    let again = timeline.names.of(unanswered.key).iter().filter(|grant| grant.owner == unanswered.owner);
+    let again =
+        timeline.names.of(unanswered.key).iter().filter(|grant| grant.owner == unanswered.owner);
     let again = again.map(|grant| grant.acked).filter(|acked| *acked > unanswered.span.from).min();
     GrantBar {
         asked: ms(unanswered.span.from),
@@ -352,8 +374,10 @@ fn unanswered_bar<'a>(timeline: &Timeline, unanswered: &GrantRequest<'a>) -> Gra
 
 /// Returns when the grant's lease runs out, if it does within the run.
 fn due(timeline: &Timeline, grant: &AckedGrant) -> Option<f64> {
-    let lease =
-        timeline.leases.get(grant.lease?).filter(|lease| !lease.proofs.is_empty() && lease.revoked.is_none())?;
+    let lease = timeline
+        .leases
+        .get(grant.lease?)
+        .filter(|lease| !lease.proofs.is_empty() && lease.revoked.is_none())?;
     Some(lease.due()).filter(|due| *due < timeline.run_end()).map(ms)
 }
 
@@ -370,7 +394,9 @@ pub(super) struct GroupRows<'a> {
 }
 
 /// Chooses the groups that a page shows, over all systems.
-pub(super) fn choose_groups<'s, 'a: 's>(timelines: impl Iterator<Item = &'s Timeline<'a>>) -> Vec<&'a str> {
+pub(super) fn choose_groups<'s, 'a: 's>(
+    timelines: impl Iterator<Item = &'s Timeline<'a>>,
+) -> Vec<&'a str> {
     let mut joins: BTreeMap<&str, usize> = BTreeMap::new();
     for timeline in timelines {
         timeline.groups.all().for_each(|grant| *joins.entry(grant.key).or_default() += 1);
@@ -381,16 +407,23 @@ pub(super) fn choose_groups<'s, 'a: 's>(timelines: impl Iterator<Item = &'s Time
 }
 
 /// Returns the chosen groups that any node showed in this run, as many as `stretches_max` allows.
-pub(super) fn group_rows<'a>(timeline: &Timeline, wanted: &[&'a str], stretches_max: usize) -> Vec<GroupRows<'a>> {
+pub(super) fn group_rows<'a>(
+    timeline: &Timeline,
+    wanted: &[&'a str],
+    stretches_max: usize,
+) -> Vec<GroupRows<'a>> {
     let mut left = stretches_max;
     let mut rows = Vec::new();
     for name in wanted {
         let row = |node: &u64| {
             let looks = timeline.views.iter().filter(|seen| seen.node == *node);
             // A group without members is as good as none.
-            stretches(looks.map(|seen| (seen.at, Some(seen.view.groups.get(*name).map_or(0, |members| members.len())))))
+            stretches(looks.map(|seen| {
+                (seen.at, Some(seen.view.groups.get(*name).map_or(0, |members| members.len())))
+            }))
         };
-        let nodes: Vec<Vec<(f64, f64, usize)>> = timeline.run.header.nodes.iter().map(row).collect();
+        let nodes: Vec<Vec<(f64, f64, usize)>> =
+            timeline.run.header.nodes.iter().map(row).collect();
         let marks: usize = nodes.iter().map(Vec::len).sum();
         if marks > left || nodes.iter().flatten().all(|(_, _, members)| *members == 0) {
             continue;

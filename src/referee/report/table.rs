@@ -42,13 +42,20 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
             lines.push(wrap(&format!("{}: {}", found.system, prose::headline(found)), text_width));
         }
         for promise in prose::with_verdict(found, Verdict::Unknown) {
-            let reason = format!("{}: “{}” is unknown: {}", found.system, promise.title, promise.detail);
+            let reason =
+                format!("{}: “{}” is unknown: {}", found.system, promise.title, promise.detail);
             lines.push(wrap(&reason, text_width));
         }
         let notes = prose::notes(run, found);
-        lines.extend(notes.iter().map(|note| wrap(&format!("{}: {note}", found.system), text_width)));
+        lines.extend(
+            notes.iter().map(|note| wrap(&format!("{}: {note}", found.system), text_width)),
+        );
     }
-    let skipped = judged.set.skipped.iter().map(|skipped| format!("{}: skipped: {}", skipped.system, skipped.why));
+    let skipped = judged
+        .set
+        .skipped
+        .iter()
+        .map(|skipped| format!("{}: skipped: {}", skipped.system, skipped.why));
     lines.extend(skipped.map(|text| wrap(&text, text_width)));
     lines.join("\n")
 }
@@ -56,7 +63,10 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
 /// Returns a table with a column for each of these systems.
 fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: u16) -> String {
     let mut table = Table::new();
-    table.load_preset(UTF8_FULL).set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
+    table
+        .load_preset(UTF8_FULL)
+        .set_content_arrangement(ContentArrangement::Dynamic)
+        .set_width(width);
     let names = judged.set.runs[systems.clone()].iter().map(|run| {
         let note = if prose::is_teaching_model(run) { "\nteaching model" } else { "" };
         Cell::new(format!("{}{note}", run.header.system)).add_attribute(Attribute::Bold)
@@ -71,7 +81,9 @@ fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: 
     });
     table.add_row([Cell::new("Promises")].into_iter().chain(promises));
     table.add_row(
-        ["This run was"].into_iter().chain(judged.findings[systems.clone()].iter().map(prose::linearizability)),
+        ["This run was"]
+            .into_iter()
+            .chain(judged.findings[systems.clone()].iter().map(prose::linearizability)),
     );
     for row in rows {
         let values = row.values[systems.clone()].iter().map(|measured| match measured {
@@ -100,7 +112,8 @@ fn problem_lines(problems: &[Problem], width: usize) -> Vec<String> {
     }
     for CitedRequest { server, from_ms, to_ms, text, is_culprit, .. } in &example.requests {
         let sign = if *is_culprit { '✗' } else { ' ' };
-        let prefix = format!("{INDENT}{sign} {:6.3} to {:6.3} s  {server}  ", from_ms / 1e3, to_ms / 1e3);
+        let prefix =
+            format!("{INDENT}{sign} {:6.3} to {:6.3} s  {server}  ", from_ms / 1e3, to_ms / 1e3);
         let room = width.saturating_sub(prefix.chars().count());
         if text.split(' ').all(|word| word.chars().count() <= room) {
             lines.push(wrap_after(&prefix, text, width));
@@ -114,7 +127,10 @@ fn problem_lines(problems: &[Problem], width: usize) -> Vec<String> {
 
     for problem in others {
         lines.push(wrap_after("✗ ", &format!("Also, {}", problem.sentence), width));
-        let example = format!("Counterexample to “{}”: {}", problem.title, problem.counterexample.explanation);
+        let example = format!(
+            "Counterexample to “{}”: {}",
+            problem.title, problem.counterexample.explanation
+        );
         lines.push(wrap_after(INDENT, &example, width));
         lines.extend(consequences(problem, width));
     }
@@ -123,7 +139,9 @@ fn problem_lines(problems: &[Problem], width: usize) -> Vec<String> {
 
 fn consequences(problem: &Problem, width: usize) -> Option<String> {
     let count = plural(problem.consequences.len(), "other guarantee");
-    let text = format!("This also explains violations of {count}; `quorate check --explain DIR` lists them.");
+    let text = format!(
+        "This also explains violations of {count}; `quorate check --explain DIR` lists them."
+    );
     (!problem.consequences.is_empty()).then(|| wrap_after(INDENT, &text, width))
 }
 

@@ -59,7 +59,11 @@ impl FinishedRun {
     }
 
     pub(crate) fn naming(&self) -> ServerNaming {
-        if self.fact(MAELSTROM_NAMES).is_some() { ServerNaming::Maelstrom } else { ServerNaming::Numbered }
+        if self.fact(MAELSTROM_NAMES).is_some() {
+            ServerNaming::Maelstrom
+        } else {
+            ServerNaming::Numbered
+        }
     }
 
     /// Returns the name of a server in reports: `server 1`, or `n0` for a Maelstrom node.
@@ -143,8 +147,8 @@ impl From<BoundsMs> for Bounds {
 
 impl From<Bounds> for BoundsMs {
     fn from(Bounds { election, convergence, confirmation }: Bounds) -> Self {
-        let [election, convergence, confirmation] =
-            [election, convergence, confirmation].map(|bound| u32::try_from(bound.as_millis()).unwrap_or(u32::MAX));
+        let [election, convergence, confirmation] = [election, convergence, confirmation]
+            .map(|bound| u32::try_from(bound.as_millis()).unwrap_or(u32::MAX));
         Self { election, convergence, confirmation }
     }
 }

@@ -250,12 +250,12 @@ impl Operation {
             | Operation::Renew { name, .. }
             | Operation::Unregister { name, .. }
             | Operation::Whereis { name, .. } => ObjectKey::Name(name),
-            Operation::Join { group, .. } | Operation::Leave { group, .. } | Operation::Members { group, .. } => {
-                ObjectKey::Group(group)
-            }
-            Operation::Read { key, .. } | Operation::Write { key, .. } | Operation::Cas { key, .. } => {
-                ObjectKey::Register(key.label())
-            }
+            Operation::Join { group, .. }
+            | Operation::Leave { group, .. }
+            | Operation::Members { group, .. } => ObjectKey::Group(group),
+            Operation::Read { key, .. }
+            | Operation::Write { key, .. }
+            | Operation::Cas { key, .. } => ObjectKey::Register(key.label()),
             Operation::CreateLease { .. }
             | Operation::KeepAlive { .. }
             | Operation::Revoke { .. }
@@ -273,9 +273,9 @@ impl Operation {
     /// Returns the lease that the call is about, or binds its grant to.
     pub fn lease(&self) -> Option<&str> {
         match self {
-            Operation::Register { lease, .. } | Operation::Renew { lease, .. } | Operation::Join { lease, .. } => {
-                lease.as_deref()
-            }
+            Operation::Register { lease, .. }
+            | Operation::Renew { lease, .. }
+            | Operation::Join { lease, .. } => lease.as_deref(),
             Operation::CreateLease { lease, .. }
             | Operation::KeepAlive { lease, .. }
             | Operation::Revoke { lease, .. } => Some(lease),
@@ -338,7 +338,9 @@ impl RegisterResult {
         match self {
             RegisterResult::Granted { token }
             | RegisterResult::Held { token }
-            | RegisterResult::Taken { token, .. } => Some(token.as_str()).filter(|token| !token.is_empty()),
+            | RegisterResult::Taken { token, .. } => {
+                Some(token.as_str()).filter(|token| !token.is_empty())
+            }
             RegisterResult::Stale | RegisterResult::NoLease => None,
         }
     }
@@ -478,9 +480,12 @@ pub struct Conflict {
 }
 
 /// Reads a map by node, whose keys serde does not convert behind `flatten`.
-fn by_node<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<NodeId, BTreeSet<NodeId>>, D::Error> {
+fn by_node<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<NodeId, BTreeSet<NodeId>>, D::Error> {
     let named = BTreeMap::<String, BTreeSet<NodeId>>::deserialize(deserializer)?;
-    let node = |(id, reached): (String, _)| Ok((id.parse().map_err(serde::de::Error::custom)?, reached));
+    let node =
+        |(id, reached): (String, _)| Ok((id.parse().map_err(serde::de::Error::custom)?, reached));
     named.into_iter().map(node).collect()
 }
 
@@ -513,7 +518,9 @@ impl<'de> Deserialize<'de> for Process {
             "nemesis" => Ok(Process::Nemesis),
             "observer" => Ok(Process::Observer),
             "resource" => Ok(Process::Resource),
-            _ => watcher().ok_or_else(|| serde::de::Error::custom(format!("{word:?} is no process"))),
+            _ => {
+                watcher().ok_or_else(|| serde::de::Error::custom(format!("{word:?} is no process")))
+            }
         }
     }
 }

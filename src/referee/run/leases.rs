@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
-use super::history::{CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Operation, Process};
+use super::history::{
+    CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Operation, Process,
+};
 
 /// Nodes count whole milliseconds, so a lease may end this much too early.
 pub const ROUNDING_NS: u64 = 1_000_000;
@@ -111,7 +113,11 @@ pub fn of(events: &[HistoryEvent]) -> LeaseHistories<'_> {
 fn record_invocation<'a>(leases: &mut LeaseHistories<'a>, at: usize, event: &'a HistoryEvent) {
     match &event.operation {
         Operation::CreateLease { lease, ttl_ms, .. } => {
-            let new = LeaseHistory { ttl_ns: ttl_ms * 1_000_000, created_at: at, ..LeaseHistory::default() };
+            let new = LeaseHistory {
+                ttl_ns: ttl_ms * 1_000_000,
+                created_at: at,
+                ..LeaseHistory::default()
+            };
             leases.entry(lease).or_insert(new);
         }
         Operation::Revoke { lease, .. } => {
@@ -119,18 +125,27 @@ fn record_invocation<'a>(leases: &mut LeaseHistories<'a>, at: usize, event: &'a 
             lease.revoked.get_or_insert(Revocation { at, invoked: event.time, acked: None });
         }
         // The keep-alive is doubtful until it is answered.
-        Operation::KeepAlive { lease, .. } => leases.entry(lease).or_default().doubtful.push((event.time, None)),
+        Operation::KeepAlive { lease, .. } => {
+            leases.entry(lease).or_default().doubtful.push((event.time, None))
+        }
         _ => {}
     }
 }
 
-fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent], invoked_at: usize, at: usize) {
+fn record_result<'a>(
+    leases: &mut LeaseHistories<'a>,
+    events: &'a [HistoryEvent],
+    invoked_at: usize,
+    at: usize,
+) {
     let asked = &events[invoked_at];
     let answer = &events[at];
     let is_certain = answer.kind != EventKind::Info;
     match &answer.operation {
         Operation::CreateLease { lease, result, .. } if answer.kind == EventKind::Ok => {
-            if let (Some(CreateLeaseResult::Made), Some(lease)) = (result, leases.get_mut(lease.as_str())) {
+            if let (Some(CreateLeaseResult::Made), Some(lease)) =
+                (result, leases.get_mut(lease.as_str()))
+            {
                 lease.proofs.push(Proof { sent: asked.time, acked: answer.time, node: asked.node });
             }
         }
@@ -138,15 +153,22 @@ fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent]
             let Some(lease) = leases.get_mut(lease.as_str()) else { return };
             if is_certain {
                 lease.doubtful.retain(|(sent, _)| *sent != asked.time);
-            } else if let Some(doubt) = lease.doubtful.iter_mut().find(|(sent, _)| *sent == asked.time) {
+            } else if let Some(doubt) =
+                lease.doubtful.iter_mut().find(|(sent, _)| *sent == asked.time)
+            {
                 doubt.1 = Some(answer.time);
             }
             match result {
                 Some(KeepAliveResult::Alive { .. }) => {
-                    lease.proofs.push(Proof { sent: asked.time, acked: answer.time, node: asked.node });
+                    lease.proofs.push(Proof {
+                        sent: asked.time,
+                        acked: answer.time,
+                        node: asked.node,
+                    });
                 }
                 Some(KeepAliveResult::Ended) => {
-                    let reported = ReportedEnd { invoked_at, sent: asked.time, at, time: answer.time };
+                    let reported =
+                        ReportedEnd { invoked_at, sent: asked.time, at, time: answer.time };
                     lease.reported_ended.get_or_insert(reported);
                 }
                 Some(KeepAliveResult::Unknown) | None => {}
@@ -161,7 +183,9 @@ fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent]
                     }
                 }
                 // The revocation had no effect, but another one may have had.
-                (EventKind::Fail, _) | (EventKind::Ok, _) if lease.revoked.is_some_and(|r| r.at == invoked_at) => {
+                (EventKind::Fail, _) | (EventKind::Ok, _)
+                    if lease.revoked.is_some_and(|r| r.at == invoked_at) =>
+                {
                     lease.revoked = None;
                 }
                 _ => {}

@@ -66,7 +66,9 @@ pub async fn run(
     let name = || system.name().to_owned();
     on_phase("starting");
     let running = tokio::select! {
-        started = system.start(nodes, plan.seed) => started.map_err(|why| RunnerError::Start { system: name(), why })?,
+        started = system.start(nodes, plan.seed) => {
+            started.map_err(|why| RunnerError::Start { system: name(), why })?
+        }
         () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
     };
     let context = Arc::new(create_context(running, system.abilities(), plan, settings));
@@ -97,7 +99,11 @@ pub async fn run(
         schedule: schedule.hash(),
         concurrency: clients::count_clients(&context, system.abilities()) as u64,
     };
-    let mut facts = context.running.facts().await.map_err(|why| RunnerError::Breakdown { system: name(), why })?;
+    let mut facts = context
+        .running
+        .facts()
+        .await
+        .map_err(|why| RunnerError::Breakdown { system: name(), why })?;
     facts.extend(doubts.into_iter().map(|doubt| (DOUBT.to_owned(), doubt)));
     let events = context.recorder.take();
     on_phase("stopping");
@@ -120,13 +126,22 @@ struct Tasks {
     stalls: JoinSet<()>,
 }
 
-fn create_context(running: Box<dyn Running>, abilities: Abilities, plan: &FaultPlan, settings: Settings) -> RunContext {
+fn create_context(
+    running: Box<dyn Running>,
+    abilities: Abilities,
+    plan: &FaultPlan,
+    settings: Settings,
+) -> RunContext {
     let mut calm_since = Duration::ZERO;
     let mut ahead = Vec::new();
     // Faults of one group share their names, which must exist before the first of them.
     for fault in &plan.faults {
         if fault.group == fault.id {
-            ahead.push(ExpectedFault { id: fault.id, at: fault.at(), calm_since: calm_since.min(fault.at()) });
+            ahead.push(ExpectedFault {
+                id: fault.id,
+                at: fault.at(),
+                calm_since: calm_since.min(fault.at()),
+            });
         }
         calm_since = calm_since.max(fault.until().unwrap_or(fault.at()));
     }
@@ -163,10 +178,17 @@ async fn behaviour(
     tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
-    let RunClients { random, writing, holding, reading } = clients::create_clients(context, abilities);
+    let RunClients { random, writing, holding, reading } =
+        clients::create_clients(context, abilities);
     let clients = random.len();
     for caller in holding {
-        tasks.holders.spawn(clients::hold_names(context.clone(), caller, abilities, plan.seed, end));
+        tasks.holders.spawn(clients::hold_names(
+            context.clone(),
+            caller,
+            abilities,
+            plan.seed,
+            end,
+        ));
     }
     let (finish, finished) = watch::channel(false);
     if abilities.watch {
@@ -185,10 +207,20 @@ async fn behaviour(
         ));
     }
     for caller in writing {
-        tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, PlannedKind::Writes, end));
+        tasks.clients.spawn(clients::make_planned_calls(
+            context.clone(),
+            caller,
+            PlannedKind::Writes,
+            end,
+        ));
     }
     for caller in reading {
-        tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, PlannedKind::Reads, end));
+        tasks.clients.spawn(clients::make_planned_calls(
+            context.clone(),
+            caller,
+            PlannedKind::Reads,
+            end,
+        ));
     }
     let carried_out = carry_out(context, plan, abilities, on_phase).await;
     // Also after a failure, so that nothing stays cut or paused.
@@ -203,7 +235,8 @@ async fn behaviour(
     }
     let mut held = UsedKeys::default();
     while let Some(done) = tasks.holders.join_next().await {
-        let (caller, names, groups) = done.map_err(|why| RunnerError::Died { system: name(), why })?;
+        let (caller, names, groups) =
+            done.map_err(|why| RunnerError::Died { system: name(), why })?;
         callers.push(caller);
         held.names.extend(names);
         held.groups.extend(groups);
@@ -221,7 +254,8 @@ async fn behaviour(
     };
     let agreed = !abilities.views || observer::wait_for_agreement(context, least_wait).await;
     on_phase("reading");
-    let unread = clients::read_everything(context, callers, &held, system.promises().leader_only).await;
+    let unread =
+        clients::read_everything(context, callers, &held, system.promises().leader_only).await;
     finish.send_replace(true);
     while let Some(done) = tasks.watchers.join_next().await {
         done.map_err(|why| RunnerError::Died { system: name(), why })?;
@@ -232,18 +266,21 @@ async fn behaviour(
     let mut warnings = Vec::new();
     let mut doubts = Vec::new();
     if unread > 0 {
-        doubts.push(format!("the nodes were too slow or unavailable for {unread} of the final reads"));
+        doubts.push(format!(
+            "the nodes were too slow or unavailable for {unread} of the final reads"
+        ));
     }
     if abilities.registers && outage > plan.length() / 2 {
         doubts.push(format!(
-            "no request succeeded for {} s, which is most of the run. If followers are slow to catch up, lower --rate \
-             or raise --seconds-per-system",
+            "no request succeeded for {} s, which is most of the run. If followers are slow to \
+             catch up, lower --rate or raise --seconds-per-system",
             outage.as_secs()
         ));
     }
     if !agreed {
         let within = context.settings.agree_within.as_secs();
-        warnings.push(format!("its servers did not show the same within {within} s of the last call"));
+        warnings
+            .push(format!("its servers did not show the same within {within} s of the last call"));
     }
     Ok(Conducted { schedule, warnings, doubts })
 }

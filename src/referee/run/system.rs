@@ -134,7 +134,8 @@ impl Promises {
         lease_ends: false,
     };
     /// One order of writes that a majority agrees on. Reads may lag behind.
-    pub const CONSENSUS: Self = Self { one_order: true, majority: true, converges: true, ..Self::NONE };
+    pub const CONSENSUS: Self =
+        Self { one_order: true, majority: true, converges: true, ..Self::NONE };
     /// The same, with linearizable reads.
     pub const LINEARIZABLE: Self = Self { linearizable: true, ..Self::CONSENSUS };
 
@@ -192,8 +193,15 @@ impl Abilities {
     };
     pub const NAMES: Self = Self { names: true, ..Self::VIEWS };
     pub const GROUPS: Self = Self { groups: true, leaves: true, ..Self::VIEWS };
-    pub const ALL: Self =
-        Self { names: true, tokens: true, leases: true, watch: true, conflicts: true, leader: true, ..Self::GROUPS };
+    pub const ALL: Self = Self {
+        names: true,
+        tokens: true,
+        leases: true,
+        watch: true,
+        conflicts: true,
+        leader: true,
+        ..Self::GROUPS
+    };
     pub const REGISTERS: Self = Self { registers: true, views: false, ..Self::VIEWS };
 
     /// Returns true if the system has names or groups.
@@ -303,7 +311,9 @@ pub trait Running: Send + Sync {
     /// Returns why an action is impossible here and what would help. The fault is skipped then.
     fn cannot(&self, action: ActionName) -> Option<String> {
         match action {
-            ActionName::Cut | ActionName::DropAnswers | ActionName::Kill | ActionName::Pause => None,
+            ActionName::Cut | ActionName::DropAnswers | ActionName::Kill | ActionName::Pause => {
+                None
+            }
             _ => Some(format!("{NOT_DONE}: {action}")),
         }
     }
@@ -382,7 +392,11 @@ pub trait Running: Send + Sync {
     /// [`Abilities::views`].
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
     /// Returns the conflict records of a node. None: the system has no such records.
-    async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>>;
+    async fn conflicts(
+        &self,
+        node: NodeId,
+        deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>>;
     /// Watches a node, after the position of an earlier stream or with the state. With a prefix,
     /// only names and groups that begin with it are reported.
     async fn watch(

@@ -102,7 +102,10 @@ pub enum ChangeKind {
 impl ChangeKind {
     /// Returns whether the change ends a grant.
     pub fn ends(self) -> bool {
-        matches!(self, ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced)
+        matches!(
+            self,
+            ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced
+        )
     }
 
     /// Returns whether the change says that a lease has run out.

@@ -51,8 +51,12 @@ impl Change {
     /// Returns the name and the change of a client's call. None: the call is not about a name.
     pub fn of(operation: &Operation) -> Option<(&str, Self)> {
         match operation {
-            Operation::Register { name, owner, .. } => Some((name, Change::Register(owner.clone()))),
-            Operation::Unregister { name, token, .. } => Some((name, Change::Unregister(token.clone()))),
+            Operation::Register { name, owner, .. } => {
+                Some((name, Change::Register(owner.clone())))
+            }
+            Operation::Unregister { name, token, .. } => {
+                Some((name, Change::Unregister(token.clone())))
+            }
             Operation::Whereis { name, .. } => Some((name, Change::Whereis)),
             _ => None,
         }
@@ -87,7 +91,9 @@ pub fn answered(operation: &Operation, holder: Holder) -> Operation {
                 _ => EndResult::Never,
             });
         }
-        Operation::Whereis { result, .. } => *result = Some(WhereisResult { owner: holder.clone(), token: holder }),
+        Operation::Whereis { result, .. } => {
+            *result = Some(WhereisResult { owner: holder.clone(), token: holder })
+        }
         _ => {}
     }
     operation

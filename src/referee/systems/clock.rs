@@ -28,7 +28,10 @@ const LIBRARY_DIRS: [&str; 7] = [
 
 /// Returns the path of the library if it is installed: the variant for programs with threads.
 pub fn library() -> Option<PathBuf> {
-    LIBRARY_DIRS.iter().map(|dir| Path::new(dir).join("libfaketimeMT.so.1")).find(|library| library.is_file())
+    LIBRARY_DIRS
+        .iter()
+        .map(|dir| Path::new(dir).join("libfaketimeMT.so.1"))
+        .find(|library| library.is_file())
 }
 
 /// A wall clock that can be set. Its node reads the offset from a file whenever it asks for the
@@ -50,7 +53,10 @@ impl NodeClock {
     /// Makes a child use this clock.
     pub fn attach(&self, command: &mut Command) {
         command.env("LD_PRELOAD", &self.library).env("FAKETIME_TIMESTAMP_FILE", &self.file);
-        command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("DONT_FAKE_MONOTONIC", "1");
+        command
+            .env("FAKETIME_NO_CACHE", "1")
+            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+            .env("DONT_FAKE_MONOTONIC", "1");
     }
 
     /// Sets the clock off from the machine's clock, and checks that a process is attached to it.
@@ -58,7 +64,10 @@ impl NodeClock {
         self.set_offset(offset_ms)?;
         ensure!(self.is_used_by(process), "it does not go by its clock");
         let measured = self.measure_offset_ms()?;
-        ensure!(measured.abs_diff(offset_ms) < CLOCK_ERROR_MS, "its clock is off by {measured} ms, not {offset_ms}");
+        ensure!(
+            measured.abs_diff(offset_ms) < CLOCK_ERROR_MS,
+            "its clock is off by {measured} ms, not {offset_ms}"
+        );
         Ok(())
     }
 

@@ -102,7 +102,11 @@ impl NodeDisk {
     }
 
     /// Does the same as [`new`](Self::new) with any file system and any size in bytes.
-    pub fn with_size(mount_point: &Path, file_system: FileSystem, size: u64) -> anyhow::Result<Self> {
+    pub fn with_size(
+        mount_point: &Path,
+        file_system: FileSystem,
+        size: u64,
+    ) -> anyhow::Result<Self> {
         let image = mount_point.with_extension("disk");
         File::create(&image)?.set_len(size)?;
         fs::create_dir_all(mount_point)?;
@@ -115,7 +119,10 @@ impl NodeDisk {
 
     fn mount(&self) -> anyhow::Result<()> {
         let options = self.file_system.mount_options();
-        run_tool(Command::new("mount").args(["-o", options]).arg(&self.image).arg(&self.mount_point), "")
+        run_tool(
+            Command::new("mount").args(["-o", options]).arg(&self.image).arg(&self.mount_point),
+            "",
+        )
     }
 
     /// Makes everything durable that has been written so far.
@@ -126,7 +133,8 @@ impl NodeDisk {
     /// Loses everything that has not reached the device, as a power failure does, and mounts what
     /// is left. Nobody may use the disk meanwhile.
     pub fn cut_power(&self) -> anyhow::Result<()> {
-        self.shut_down().with_context(|| format!("cannot shut down {}", self.mount_point.display()))?;
+        self.shut_down()
+            .with_context(|| format!("cannot shut down {}", self.mount_point.display()))?;
         self.unmount()?;
         self.mount()
     }
@@ -148,7 +156,8 @@ impl NodeDisk {
     fn shut_down(&self) -> io::Result<()> {
         let root = File::open(&self.mount_point)?;
         // SAFETY: this request reads one `u32`.
-        let result = unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN as _, &SHUTDOWN_WITHOUT_FLUSH) };
+        let result =
+            unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN as _, &SHUTDOWN_WITHOUT_FLUSH) };
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
@@ -163,11 +172,14 @@ impl NodeDisk {
             match fallocate(&file, FallocateFlags::empty(), reserved, piece) {
                 Ok(()) => reserved += piece,
                 Err(Errno::NOSPC) => piece /= 2,
-                Err(why) => return Err(why).with_context(|| format!("cannot fill {}", path.display())),
+                Err(why) => {
+                    return Err(why).with_context(|| format!("cannot fill {}", path.display()));
+                }
             }
         }
         // The server may have freed some space in the meantime.
-        let append_block = |_| file.write_all(&[0x5a; BLOCK as usize]).and_then(|()| file.sync_data());
+        let append_block =
+            |_| file.write_all(&[0x5a; BLOCK as usize]).and_then(|()| file.sync_data());
         match (0..self.size / BLOCK).try_for_each(append_block) {
             Err(full) if full.kind() == io::ErrorKind::StorageFull => Ok(()),
             Err(why) => Err(why).with_context(|| format!("cannot fill {}", path.display())),
@@ -243,7 +255,10 @@ pub fn damage_file(dir: &Path, seed: u64) -> io::Result<FileDamage> {
     files.sort_by(|one, other| one.1.cmp(&other.1));
     let any = rng.random_bool(0.5).then(|| files.choose(&mut rng)).flatten();
     let Some((size, path)) = any.or_else(|| files.iter().max_by_key(|(size, _)| *size)) else {
-        return Err(io::Error::other(format!("there is nothing to be changed in {}", dir.display())));
+        return Err(io::Error::other(format!(
+            "there is nothing to be changed in {}",
+            dir.display()
+        )));
     };
     let name = path.strip_prefix(dir).unwrap_or(path).display();
     let content = fs::read(path)?;
@@ -265,7 +280,12 @@ pub fn damage_file(dir: &Path, seed: u64) -> io::Result<FileDamage> {
         format!("{flips} bits of {name} changed")
     };
     file.sync_all()?;
-    Ok(FileDamage { description, path: path.clone(), original: content, damaged_hash: hash_file(path)? })
+    Ok(FileDamage {
+        description,
+        path: path.clone(),
+        original: content,
+        damaged_hash: hash_file(path)?,
+    })
 }
 
 /// Adds the size and the path of each file below a directory that holds data.
@@ -275,7 +295,10 @@ fn list_data_files(dir: &Path, files: &mut Vec<(u64, PathBuf)>) -> io::Result<()
         let metadata = entry.metadata()?;
         if metadata.is_dir() {
             list_data_files(&entry.path(), files)?;
-        } else if metadata.is_file() && metadata.len() >= DAMAGED_SIZE_MIN && !is_unused(&entry.path())? {
+        } else if metadata.is_file()
+            && metadata.len() >= DAMAGED_SIZE_MIN
+            && !is_unused(&entry.path())?
+        {
             files.push((metadata.len(), entry.path()));
         }
     }
@@ -319,11 +342,18 @@ mod tests {
             fs::write(dir.path().join("preallocated"), [0; 10_000]).unwrap();
             damage_file(dir.path(), seed).unwrap();
             assert_eq!(fs::read(dir.path().join("tiny")).unwrap(), [1; 8]);
-            [fs::read(dir.path().join("small")).unwrap(), fs::read(dir.path().join("below/large")).unwrap()]
+            [
+                fs::read(dir.path().join("small")).unwrap(),
+                fs::read(dir.path().join("below/large")).unwrap(),
+            ]
         };
         let whole = [vec![1; 600], vec![7; 9_000]];
         for seed in 0..40 {
-            assert_eq!(damaged(seed).iter().zip(&whole).filter(|(now, before)| now != before).count(), 1, "{seed}");
+            assert_eq!(
+                damaged(seed).iter().zip(&whole).filter(|(now, before)| now != before).count(),
+                1,
+                "{seed}"
+            );
             assert_eq!(damaged(seed), damaged(seed));
         }
     }

@@ -47,8 +47,15 @@ impl TestEnvironment {
 
     /// Prepares these kinds of fault as far as the machine allows, and a network if wanted. Moves
     /// the process into new namespaces, so call this before starting a second thread.
-    pub fn prepare(mut self, kinds: &[FaultKind], wants_network: bool, nodes: usize) -> anyhow::Result<Self> {
-        let any = |of: &[ActionName]| kinds.iter().flat_map(|kind| kind.actions()).any(|action| of.contains(&action));
+    pub fn prepare(
+        mut self,
+        kinds: &[FaultKind],
+        wants_network: bool,
+        nodes: usize,
+    ) -> anyhow::Result<Self> {
+        let any = |of: &[ActionName]| {
+            kinds.iter().flat_map(|kind| kind.actions()).any(|action| of.contains(&action))
+        };
         if any(&[ActionName::Skew]) {
             self.clock_library = clock::library();
         }
@@ -67,9 +74,9 @@ impl TestEnvironment {
     pub(super) fn lacks(&self, action: ActionName) -> Option<String> {
         match action {
             ActionName::Skew if self.clock_library.is_none() => Some(clock::MISSING.to_owned()),
-            ActionName::FillDisk | ActionName::CutPower if !self.has_disks => {
-                Some(disk::missing().unwrap_or_else(|| "no disks were prepared for this run".to_owned()))
-            }
+            ActionName::FillDisk | ActionName::CutPower if !self.has_disks => Some(
+                disk::missing().unwrap_or_else(|| "no disks were prepared for this run".to_owned()),
+            ),
             _ => None,
         }
     }
@@ -97,16 +104,27 @@ impl TestEnvironment {
 
     /// Returns as many free addresses for each node as there are ports. The ports count only in a
     /// network; on loopback all nodes share one address and get any free ports.
-    pub fn addresses(&self, nodes: &[NodeId], ports: &[u16]) -> io::Result<BTreeMap<NodeId, Vec<SocketAddr>>> {
+    pub fn addresses(
+        &self,
+        nodes: &[NodeId],
+        ports: &[u16],
+    ) -> io::Result<BTreeMap<NodeId, Vec<SocketAddr>>> {
         if let Some(network) = &self.network {
-            let of_node = |node: NodeId| ports.iter().map(move |port| SocketAddr::from((network.addr(node), *port)));
+            let of_node = |node: NodeId| {
+                ports.iter().map(move |port| SocketAddr::from((network.addr(node), *port)))
+            };
             return Ok(nodes.iter().map(|node| (*node, of_node(*node).collect())).collect());
         }
         // All ports are held until the last one is found, so that no two are the same.
-        let reserve =
-            |node: &NodeId| Ok((*node, ports.iter().map(|_| ReservedPort::new()).collect::<io::Result<_>>()?));
-        let reserved = nodes.iter().map(reserve).collect::<io::Result<Vec<(NodeId, Vec<ReservedPort>)>>>()?;
-        Ok(reserved.iter().map(|(node, ports)| (*node, ports.iter().map(|port| port.addr).collect())).collect())
+        let reserve = |node: &NodeId| {
+            Ok((*node, ports.iter().map(|_| ReservedPort::new()).collect::<io::Result<_>>()?))
+        };
+        let reserved =
+            nodes.iter().map(reserve).collect::<io::Result<Vec<(NodeId, Vec<ReservedPort>)>>>()?;
+        Ok(reserved
+            .iter()
+            .map(|(node, ports)| (*node, ports.iter().map(|port| port.addr).collect()))
+            .collect())
     }
 }
 

@@ -32,13 +32,18 @@ pub enum CleanError {
 /// Marks a directory as that of a run of this process.
 pub fn mark(dir: &Path, command: &str) -> io::Result<()> {
     let mark = RunMark { format: 1, command: command.to_owned(), process: std::process::id() };
-    fs::write(dir.join(MARK), serde_json::to_string(&mark).expect("numbers and words are JSON") + "\n")
+    fs::write(
+        dir.join(MARK),
+        serde_json::to_string(&mark).expect("numbers and words are JSON") + "\n",
+    )
 }
 
 /// Removes the data of all nodes below the directory of a run, and returns the removed paths.
 /// Histories, reports and logs stay.
 pub fn clean(dir: &Path) -> Result<Vec<PathBuf>, CleanError> {
-    let mark = fs::read_to_string(dir.join(MARK)).ok().and_then(|text| serde_json::from_str::<RunMark>(&text).ok());
+    let mark = fs::read_to_string(dir.join(MARK))
+        .ok()
+        .and_then(|text| serde_json::from_str::<RunMark>(&text).ok());
     let Some(mark) = mark else { return Err(CleanError::NoRun { dir: dir.to_owned() }) };
     if is_running(mark.process) {
         return Err(CleanError::UnderWay { dir: dir.to_owned(), process: mark.process });
@@ -46,7 +51,8 @@ pub fn clean(dir: &Path) -> Result<Vec<PathBuf>, CleanError> {
     let mut removed = Vec::new();
     for system in list(dir)?.into_iter().filter(|path| path.is_dir()) {
         for path in list(&system)?.into_iter().filter(|path| is_node_data(path)) {
-            let result = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+            let result =
+                if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             result.map_err(|error| CleanError::Io { path: path.clone(), error })?;
             removed.push(path);
         }
@@ -56,13 +62,15 @@ pub fn clean(dir: &Path) -> Result<Vec<PathBuf>, CleanError> {
 }
 
 fn list(dir: &Path) -> Result<Vec<PathBuf>, CleanError> {
-    let entries = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let entries =
+        fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     entries.map_err(|error| CleanError::Io { path: dir.to_owned(), error })
 }
 
 /// Returns whether a path is the directory, disk or clock of a node, and not its log.
 fn is_node_data(path: &Path) -> bool {
-    let is_of_node = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("node-"));
+    let is_of_node =
+        path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("node-"));
     is_of_node && path.extension().is_none_or(|extension| extension != "log")
 }
 
@@ -89,13 +97,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let system = dir.path().join("cp");
         fs::create_dir_all(system.join("node-1/as-1/raft")).unwrap();
-        for file in ["node-1/as-1/raft/db", "node-1.disk", "node-1.clock", "node-1.log", "history.ndjson"] {
+        for file in
+            ["node-1/as-1/raft/db", "node-1.disk", "node-1.clock", "node-1.log", "history.ndjson"]
+        {
             fs::write(system.join(file), "x").unwrap();
         }
         assert!(matches!(clean(dir.path()), Err(CleanError::NoRun { .. })));
         mark(dir.path(), "quorate compare").unwrap();
-        assert_eq!(clean(dir.path()).unwrap(), ["node-1", "node-1.clock", "node-1.disk"].map(|name| system.join(name)));
-        let left = fs::read_dir(&system).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        assert_eq!(
+            clean(dir.path()).unwrap(),
+            ["node-1", "node-1.clock", "node-1.disk"].map(|name| system.join(name))
+        );
+        let left = fs::read_dir(&system)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap());
         assert_eq!(left.collect::<std::collections::BTreeSet<_>>().len(), 2);
         assert_eq!(clean(dir.path()).unwrap(), Vec::<PathBuf>::new());
     }

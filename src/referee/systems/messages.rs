@@ -45,7 +45,8 @@ impl Envelope {
 
     /// Reads a line, or rejects it.
     pub fn parse(line: &OutputLine) -> Option<Self> {
-        let advice = "Print only JSON with src, dest and body there, and all else on standard error";
+        let advice =
+            "Print only JSON with src, dest and body there, and all else on standard error";
         let reject = |why: serde_json::Error| {
             let why = why.to_string().replace(" at line 1 ", " at ");
             line.reject(format!("is no message ({why}). {advice}:"));
@@ -83,8 +84,12 @@ impl From<RequestError> for CallError {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::NotSent => Self::NotApplied(error.to_string()),
-            RequestError::Answered { code, .. } if DEFINITE.contains(&code) => Self::NotApplied(error.to_string()),
-            RequestError::Answered { code: TIMEOUT, text } => Self::Unknown(format!("timed out: {text}")),
+            RequestError::Answered { code, .. } if DEFINITE.contains(&code) => {
+                Self::NotApplied(error.to_string())
+            }
+            RequestError::Answered { code: TIMEOUT, text } => {
+                Self::Unknown(format!("timed out: {text}"))
+            }
             RequestError::Answered { .. }
             | RequestError::TimedOut
             | RequestError::Mismatched(_)
@@ -115,7 +120,9 @@ impl PendingRequests {
         let body: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
         let was_sent = |id: &u64| (1..=self.last_id.load(Ordering::Relaxed)).contains(id);
         let Some(id) = body["in_reply_to"].as_u64().filter(was_sent) else {
-            return line.reject("answers no request. Copy the request's msg_id to in_reply_to, in the body:");
+            return line.reject(
+                "answers no request. Copy the request's msg_id to in_reply_to, in the body:",
+            );
         };
         if let Some(client) = lock(&self.waiting).remove(&id) {
             let _ = client.send((body, line));
@@ -133,7 +140,11 @@ pub struct MessageClient {
 
 impl MessageClient {
     /// Sends a request with this body, and reads the body of its answer.
-    pub async fn request<T: DeserializeOwned>(&self, body: Value, deadline: Instant) -> Result<T, RequestError> {
+    pub async fn request<T: DeserializeOwned>(
+        &self,
+        body: Value,
+        deadline: Instant,
+    ) -> Result<T, RequestError> {
         self.request_and(body, deadline, Ok).await
     }
 
@@ -148,8 +159,14 @@ impl MessageClient {
         body["msg_id"] = id.into();
         let (sender, answer) = oneshot::channel();
         lock(&self.requests.waiting).insert(id, sender);
-        let answer = match Envelope::new(self.name.clone(), self.node.clone(), &body).send_to(&self.program) {
-            true => timeout_at(deadline, answer).await.ok().and_then(Result::ok).ok_or(RequestError::TimedOut),
+        let answer = match Envelope::new(self.name.clone(), self.node.clone(), &body)
+            .send_to(&self.program)
+        {
+            true => timeout_at(deadline, answer)
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .ok_or(RequestError::TimedOut),
             false => Err(RequestError::NotSent),
         };
         lock(&self.requests.waiting).remove(&id);
@@ -161,10 +178,12 @@ impl MessageClient {
                 return Err(RequestError::Answered { code, text });
             }
             (Some("error"), None) => Err("an error needs a number as its `code`".to_owned()),
-            (Some(kind), _) if kind == expected => {
-                serde_path_to_error::deserialize(answer).map_err(|why| why.to_string()).and_then(check)
-            }
-            (Some(kind), _) if [kind, &expected].iter().all(|kind| LIN_KV_RESPONSES.contains(kind)) => {
+            (Some(kind), _) if kind == expected => serde_path_to_error::deserialize(answer)
+                .map_err(|why| why.to_string())
+                .and_then(check),
+            (Some(kind), _)
+                if [kind, &expected].iter().all(|kind| LIN_KV_RESPONSES.contains(kind)) =>
+            {
                 return Err(RequestError::Mismatched(kind.to_owned()));
             }
             _ => Err(format!("its `type` has to be {expected} or error")),
@@ -183,10 +202,15 @@ impl MessageClient {
     /// Sends a request without which the run cannot begin.
     pub async fn require(&self, body: Value) -> anyhow::Result<()> {
         let kind = body["type"].clone();
-        let Err(why) = self.request::<IgnoredAny>(body, Instant::now() + SETUP_TIMEOUT).await else { return Ok(()) };
+        let Err(why) = self.request::<IgnoredAny>(body, Instant::now() + SETUP_TIMEOUT).await
+        else {
+            return Ok(());
+        };
         self.program.check()?;
         let advice = match self.program.is_built_in {
-            true => "The machine may be overloaded: try again when it is idle, or with fewer --nodes",
+            true => {
+                "The machine may be overloaded: try again when it is idle, or with fewer --nodes"
+            }
             false => "Answer it, end the line, and flush standard output",
         };
         Err(self.program.error(match why {

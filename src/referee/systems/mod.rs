@@ -70,7 +70,10 @@ const CP_AGENT: &str = "cp-agent";
 /// Returns the system for one item of `--systems`, not started yet: a built-in name,
 /// `maelstrom:COMMAND`, `maelstrom-broadcast:COMMAND` or `FILE.toml`. `NAME=` before the last three
 /// gives them a name. The error is one line.
-pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, SystemChoiceError> {
+pub fn system_named(
+    name: &str,
+    environment: &TestEnvironment,
+) -> Result<Box<dyn System>, SystemChoiceError> {
     #[cfg(any(test, feature = "flaws"))]
     if let Some(system) = flaws::system_named(name, environment) {
         return Ok(system);
@@ -103,29 +106,47 @@ pub enum SystemChoiceError {
     File(#[from] SystemFileError),
 }
 
-fn users_system(given: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, SystemChoiceError> {
+fn users_system(
+    given: &str,
+    environment: &TestEnvironment,
+) -> Result<Box<dyn System>, SystemChoiceError> {
     let named = given.split_once('=').filter(|(name, _)| !name.contains(['/', ':']));
     let (name, system) = named.map_or((None, given), |(name, system)| (Some(name), system));
     // The name becomes a directory.
     let name_or = |of_file: Option<&OsStr>| {
-        let is_plain = |name: &&str| name.starts_with(char::is_alphanumeric) && !name.contains(char::is_control);
+        let is_plain = |name: &&str| {
+            name.starts_with(char::is_alphanumeric) && !name.contains(char::is_control)
+        };
         let name = name.or(of_file.and_then(OsStr::to_str)).filter(is_plain).map(str::to_owned);
-        name.ok_or_else(|| SystemChoiceError::InvalidName { given: given.to_owned(), system: system.to_owned() })
+        name.ok_or_else(|| SystemChoiceError::InvalidName {
+            given: given.to_owned(),
+            system: system.to_owned(),
+        })
     };
     let (workload, command) = match system.split_once(':') {
         Some(("maelstrom", command)) => (MaelstromWorkload::LinKv, command),
         Some(("maelstrom-broadcast", command)) => (MaelstromWorkload::Broadcast, command),
         _ if system.ends_with(".toml") => {
             let path = Path::new(system);
-            return Ok(Box::new(ExternalSystem::read(&name_or(path.file_stem())?, path, environment)?));
+            return Ok(Box::new(ExternalSystem::read(
+                &name_or(path.file_stem())?,
+                path,
+                environment,
+            )?));
         }
         _ => return Err(SystemChoiceError::Unknown { given: given.to_owned() }),
     };
     let words = || command.split_whitespace().map(Path::new);
     let program = words().rfind(|word| word.is_file()).or(words().next());
-    let program = program.ok_or_else(|| SystemChoiceError::MissingCommand { given: given.to_owned() })?;
+    let program =
+        program.ok_or_else(|| SystemChoiceError::MissingCommand { given: given.to_owned() })?;
     let name = name_or(program.file_name())?;
-    Ok(Box::new(Maelstrom { environment: environment.for_system(&name), name, workload, command: command.to_owned() }))
+    Ok(Box::new(Maelstrom {
+        environment: environment.for_system(&name),
+        name,
+        workload,
+        command: command.to_owned(),
+    }))
 }
 
 /// Returns the names of the built-in systems that are not our own nodes.
@@ -165,11 +186,18 @@ mod tests {
     fn every_listed_name_is_a_system_that_the_page_describes() {
         for name in all_names().split(", ") {
             assert_eq!(system(name).name(), name);
-            let has_own = built_in::systems().any(|(known, file)| known == name && file.contains("about = "));
+            let has_own =
+                built_in::systems().any(|(known, file)| known == name && file.contains("about = "));
             assert!(has_own || !about(name).is_empty(), "the page says nothing of {name}");
         }
-        let unknown = system_named("raft", &TestEnvironment::new("quorate".into(), "runs".into())).err().unwrap();
-        assert!(unknown.to_string().starts_with(&format!("unknown system \"raft\"; known are {}.", all_names())));
+        let unknown = system_named("raft", &TestEnvironment::new("quorate".into(), "runs".into()))
+            .err()
+            .unwrap();
+        assert!(
+            unknown
+                .to_string()
+                .starts_with(&format!("unknown system \"raft\"; known are {}.", all_names()))
+        );
         assert!(all_names().starts_with("cp, ap, cp-stale, ap-quorum, etcd,"));
     }
 

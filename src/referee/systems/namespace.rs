@@ -17,7 +17,9 @@ mod linux {
     use std::os::unix::process::CommandExt;
     use std::thread;
 
-    use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
+    use rustix::thread::{
+        LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe,
+    };
 
     use super::*;
 
@@ -41,7 +43,10 @@ mod linux {
     pub fn isolate_mounts() -> io::Result<()> {
         unshare(UnshareFlags::NEWNS)?;
         let private = Command::new("mount").args(["--make-rprivate", "/"]).status()?;
-        private.success().then_some(()).ok_or_else(|| io::Error::other("mount --make-rprivate / did not succeed"))
+        private
+            .success()
+            .then_some(())
+            .ok_or_else(|| io::Error::other("mount --make-rprivate / did not succeed"))
     }
 
     impl NetworkNamespace {
@@ -66,7 +71,10 @@ mod linux {
         }
 
         /// Runs a function in the namespace. Sockets that it opens stay there, on any thread.
-        pub fn run<T: Send + 'static>(&self, open: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        pub fn run<T: Send + 'static>(
+            &self,
+            open: impl FnOnce() -> io::Result<T> + Send + 'static,
+        ) -> io::Result<T> {
             let namespace = self.clone();
             join_thread(thread::spawn(move || {
                 namespace.join()?;
@@ -80,7 +88,9 @@ mod linux {
     }
 
     fn join_thread<T>(thread: thread::JoinHandle<io::Result<T>>) -> io::Result<T> {
-        thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace has panicked")))
+        thread
+            .join()
+            .unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace has panicked")))
     }
 }
 
@@ -106,7 +116,10 @@ mod others {
 
         pub fn enter(&self, _command: &mut Command) {}
 
-        pub fn run<T: Send + 'static>(&self, _open: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        pub fn run<T: Send + 'static>(
+            &self,
+            _open: impl FnOnce() -> io::Result<T> + Send + 'static,
+        ) -> io::Result<T> {
             Err(io::ErrorKind::Unsupported.into())
         }
     }

@@ -46,7 +46,9 @@ pub fn missing() -> Option<String> {
         return Some("network namespaces are Linux's; --net loopback works here".to_owned());
     }
     if !rustix::process::geteuid().is_root() {
-        return Some("network namespaces take root: run it by sudo, or choose --net loopback".to_owned());
+        return Some(
+            "network namespaces take root: run it by sudo, or choose --net loopback".to_owned(),
+        );
     }
     missing_program(&[("ip", "iproute2"), ("nft", "nftables")])
 }
@@ -54,7 +56,9 @@ pub fn missing() -> Option<String> {
 /// Returns why the kernel cannot do this to links. None: it can, or the action is not about links.
 pub fn cannot(action: ActionName) -> Option<String> {
     match action {
-        ActionName::Delay => Some("between namespaces links are not delayed; choose --net loopback".to_owned()),
+        ActionName::Delay => {
+            Some("between namespaces links are not delayed; choose --net loopback".to_owned())
+        }
         _ => None,
     }
 }
@@ -63,7 +67,10 @@ impl Network {
     /// Creates namespaces for the nodes 1, 2, …, `nodes`, without faults. Call [`isolate_network`]
     /// first.
     pub fn new(nodes: usize) -> anyhow::Result<Self> {
-        let last = u8::try_from(nodes).ok().filter(|last| *last < REFEREE).context("too many nodes for one network")?;
+        let last = u8::try_from(nodes)
+            .ok()
+            .filter(|last| *last < REFEREE)
+            .context("too many nodes for one network")?;
         let bridge = [
             "link set lo up".to_owned(),
             "link add br0 type bridge".to_owned(),
@@ -77,12 +84,19 @@ impl Network {
             let namespace = NetworkNamespace::new().context("cannot make a network namespace")?;
             let link = [
                 "link set lo up".to_owned(),
-                format!("link add eth0 type veth peer name node{number} netns {}", std::process::id()),
+                format!(
+                    "link add eth0 type veth peer name node{number} netns {}",
+                    std::process::id()
+                ),
                 format!("addr add {}/24 dev eth0", address(number)),
                 "link set eth0 up".to_owned(),
             ];
-            run_ip(Some(&namespace), &link).with_context(|| format!("cannot make the link of node {number}"))?;
-            bridge_ends.extend([format!("link set node{number} master br0"), format!("link set node{number} up")]);
+            run_ip(Some(&namespace), &link)
+                .with_context(|| format!("cannot make the link of node {number}"))?;
+            bridge_ends.extend([
+                format!("link set node{number} master br0"),
+                format!("link set node{number} up"),
+            ]);
             namespaces.insert(NodeId::from(number), namespace);
         }
         run_ip(None, &bridge_ends).context("cannot join the links to the bridge")?;
@@ -170,8 +184,14 @@ impl ProbeSockets {
                 Ok((udp, listener, TcpSocket::new_v4()?))
             })
         });
-        let (udp, listener, caller) = sockets.await?.context("cannot make sockets to probe with")?;
-        Ok(Self { addr, udp: UdpSocket::from_std(udp)?, listener: TcpListener::from_std(listener)?, caller })
+        let (udp, listener, caller) =
+            sockets.await?.context("cannot make sockets to probe with")?;
+        Ok(Self {
+            addr,
+            udp: UdpSocket::from_std(udp)?,
+            listener: TcpListener::from_std(listener)?,
+            caller,
+        })
     }
 }
 
@@ -182,7 +202,11 @@ struct ProbeResult {
     heard: bool,
 }
 
-async fn probe(local: ProbeSockets, remote: ProbeSockets, deadline: tokio::time::Instant) -> io::Result<ProbeResult> {
+async fn probe(
+    local: ProbeSockets,
+    remote: ProbeSockets,
+    deadline: tokio::time::Instant,
+) -> io::Result<ProbeResult> {
     let udp = remote.udp.local_addr()?;
     let tcp = remote.listener.local_addr()?;
     let own: SocketAddr = (local.addr, 0).into();
@@ -193,7 +217,9 @@ async fn probe(local: ProbeSockets, remote: ProbeSockets, deadline: tokio::time:
     let (heard, was_heard) = tokio::sync::watch::channel(false);
     let echo = async {
         let mut datagram = [0; 8];
-        while let Ok(Ok((_, from))) = timeout_at(deadline, remote.udp.recv_from(&mut datagram)).await {
+        while let Ok(Ok((_, from))) =
+            timeout_at(deadline, remote.udp.recv_from(&mut datagram)).await
+        {
             heard.send_replace(true);
             let _ = remote.udp.send_to(&datagram, from).await;
         }
@@ -233,12 +259,15 @@ fn node_address(node: NodeId) -> Ipv4Addr {
 /// Returns the rules for the packet filter of one node.
 fn filter_rules(node: NodeId, links: &BrokenLinks) -> String {
     let cut = links.cut.iter().filter(|(_, to)| *to == node);
-    let mut rules = cut.map(|(from, _)| format!("ip saddr {} drop\n", node_address(*from))).collect::<String>();
+    let mut rules =
+        cut.map(|(from, _)| format!("ip saddr {} drop\n", node_address(*from))).collect::<String>();
     for ((from, _), percent) in links.loss.iter().filter(|((_, to), _)| *to == node) {
-        rules += &format!("ip saddr {} numgen random mod 100 < {percent} drop\n", node_address(*from));
+        rules +=
+            &format!("ip saddr {} numgen random mod 100 < {percent} drop\n", node_address(*from));
     }
     format!(
-        "flush ruleset\ntable ip quorate {{\nchain input {{\ntype filter hook input priority filter; policy accept;\n{rules}}}\n}}\n"
+        "flush ruleset\ntable ip quorate {{\nchain input {{\n\
+         type filter hook input priority filter; policy accept;\n{rules}}}\n}}\n"
     )
 }
 
@@ -261,9 +290,12 @@ mod tests {
         let cut = [(1, 2), (3, 2), (2, 1)].into();
         let loss = [((1, 3), 20)].into();
         let links = BrokenLinks { cut, loss, ..BrokenLinks::default() };
-        let drops = |node| filter_rules(node, &links).lines().filter(|line| line.ends_with("drop")).count();
+        let drops =
+            |node| filter_rules(node, &links).lines().filter(|line| line.ends_with("drop")).count();
         assert_eq!([1, 2, 3, 4].map(drops), [1, 2, 1, 0]);
         assert!(filter_rules(2, &links).contains("ip saddr 10.75.0.3 drop"));
-        assert!(filter_rules(3, &links).contains("ip saddr 10.75.0.1 numgen random mod 100 < 20 drop"));
+        assert!(
+            filter_rules(3, &links).contains("ip saddr 10.75.0.1 numgen random mod 100 < 20 drop")
+        );
     }
 }

@@ -32,8 +32,9 @@ impl SyncBlocker {
     pub fn new() -> anyhow::Result<(Self, ChildSpawner)> {
         let blocker = Self::default();
         let state = blocker.0.clone();
-        let spawner = intercept(&SYNC_CALLS, move |call| lock(&state).decide(call))
-            .context("cannot intercept the syncs of a node: that takes Linux 5.5 or later, with seccomp")?;
+        let spawner = intercept(&SYNC_CALLS, move |call| lock(&state).decide(call)).context(
+            "cannot intercept the syncs of a node: that takes Linux 5.5 or later, with seccomp",
+        )?;
         Ok((blocker, spawner))
     }
 

@@ -118,14 +118,16 @@ pub fn run_tool(command: &mut Command, input: &str) -> anyhow::Result<()> {
 /// pairs of program and package.
 pub fn missing_program(programs: &[(&str, &str)]) -> Option<String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_installed = |program: &str| std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
+    let is_installed =
+        |program: &str| std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
     let (program, package) = programs.iter().find(|(program, _)| !is_installed(program))?;
     Some(format!("the program {program} is not installed: apt-get install {package}"))
 }
 
 /// Returns a text as one word for a shell.
 pub fn shell_word(text: &str) -> String {
-    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
+    let is_plain = !text.is_empty()
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
@@ -176,7 +178,11 @@ impl ServerProcess {
 
     /// Starts the server. `prepare` completes the command: arguments of this start, namespace,
     /// user.
-    pub fn start(&self, spawner: &ChildSpawner, prepare: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
+    pub fn start(
+        &self,
+        spawner: &ChildSpawner,
+        prepare: impl FnOnce(&mut Command),
+    ) -> anyhow::Result<()> {
         let ProcessConfig { program, args, env, log, .. } = &self.config;
         let output = OpenOptions::new().create(true).append(true).open(log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
@@ -184,7 +190,9 @@ impl ServerProcess {
         command.args(args).envs(env.iter().map(|(name, value)| (name, value)));
         command.stdout(output.try_clone()?).stderr(output);
         prepare(&mut command);
-        let child = spawner.spawn(command).with_context(|| format!("cannot start {}", program.display()))?;
+        let child = spawner
+            .spawn(command)
+            .with_context(|| format!("cannot start {}", program.display()))?;
         *self.state() = ChildState { child: Some(child), is_paused: false };
         Ok(())
     }
@@ -203,14 +211,17 @@ impl ServerProcess {
     pub fn check_alive(&self) -> anyhow::Result<()> {
         match self.exit_status()? {
             None => Ok(()),
-            Some(status) => bail!("{} ended ({status}): {}", self.config.log.display(), self.last_log_line()),
+            Some(status) => {
+                bail!("{} ended ({status}): {}", self.config.log.display(), self.last_log_line())
+            }
         }
     }
 
     /// Returns whether the server runs and is not paused.
     pub fn is_running(&self) -> bool {
         let state = &mut *self.state();
-        !state.is_paused && state.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+        !state.is_paused
+            && state.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
     /// Pauses the server and the processes that it has started (SIGSTOP).
@@ -294,6 +305,7 @@ pub fn last_lines(log: &Path, count: usize) -> Vec<String> {
         file.take(LOG_END_BYTES).read_to_end(&mut end)
     });
     let end = String::from_utf8_lossy(&end);
-    let mut lines: Vec<_> = end.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect();
+    let mut lines: Vec<_> =
+        end.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect();
     lines.split_off(lines.len().saturating_sub(count))
 }

@@ -38,7 +38,11 @@ pub struct OutputLine {
 impl OutputLine {
     /// Ends the run with an error that shows this line. `why` follows the words "line 3".
     pub fn reject(&self, why: impl Display) {
-        let _ = self.mistake.set(format!("line {} of its output {why}\n    {}", self.number, shorten(&self.text)));
+        let _ = self.mistake.set(format!(
+            "line {} of its output {why}\n    {}",
+            self.number,
+            shorten(&self.text)
+        ));
     }
 }
 
@@ -69,9 +73,17 @@ struct StartedProgram {
 
 impl Program {
     pub fn new(label: String, command: &str, log: PathBuf, stop_signal: Signal) -> Self {
-        let config = ProcessConfig::new("/bin/sh", vec!["-ec".to_owned(), command.to_owned()], log.clone());
+        let config =
+            ProcessConfig::new("/bin/sh", vec!["-ec".to_owned(), command.to_owned()], log.clone());
         let process = ServerProcess::new(ProcessConfig { stop_signal, ..config });
-        Self { label, is_built_in: false, log, process, started: Mutex::default(), mistake: Arc::default() }
+        Self {
+            label,
+            is_built_in: false,
+            log,
+            process,
+            started: Mutex::default(),
+            mistake: Arc::default(),
+        }
     }
 
     /// Starts the program. Without a handler its standard output goes to its log.
@@ -94,7 +106,11 @@ impl Program {
         if let Some(handler) = handler {
             let (stdin, stdout) = self.process.take_pipes().context("it has no pipes")?;
             let mut stdin = pipe::Sender::from_owned_fd(stdin.into())?;
-            tasks.spawn(read_lines(pipe::Receiver::from_owned_fd(stdout.into())?, self.mistake.clone(), handler));
+            tasks.spawn(read_lines(
+                pipe::Receiver::from_owned_fd(stdout.into())?,
+                self.mistake.clone(),
+                handler,
+            ));
             tasks.spawn(async move {
                 while let Some((line, _room)) = lines.recv().await
                     && stdin.write_all(line.as_bytes()).await.is_ok()
@@ -133,11 +149,15 @@ impl Program {
         match self.process.exit_status()? {
             None => Ok(()),
             Some(status) => Err(self.error(match status.code() {
-                Some(0) => {
-                    "it has ended. It has to stay in the foreground; if it has left a daemon, end that".to_owned()
+                Some(0) => "it has ended. It has to stay in the foreground; if it has left a \
+                    daemon, end that"
+                    .to_owned(),
+                Some(126) => {
+                    "it cannot be run. Use chmod +x, or put its interpreter before it".to_owned()
                 }
-                Some(126) => "it cannot be run. Use chmod +x, or put its interpreter before it".to_owned(),
-                Some(127) => "a program was not found. Install it, or give its path, as in ./my-node".to_owned(),
+                Some(127) => "a program was not found. Install it, or give its path, as in \
+                    ./my-node"
+                    .to_owned(),
                 _ => format!("it has crashed ({status})"),
             })),
         }
@@ -150,9 +170,15 @@ impl Program {
 
     /// Returns the last lines of the log, indented below its path.
     pub fn log_end(&self) -> String {
-        let lines: String =
-            last_lines(&self.log, LINES_SHOWN).iter().map(|line| format!("\n    {}", shorten(line))).collect();
-        format!("  {} {}{lines}", self.log.display(), if lines.is_empty() { "is empty" } else { "ends with:" })
+        let lines: String = last_lines(&self.log, LINES_SHOWN)
+            .iter()
+            .map(|line| format!("\n    {}", shorten(line)))
+            .collect();
+        format!(
+            "  {} {}{lines}",
+            self.log.display(),
+            if lines.is_empty() { "is empty" } else { "ends with:" }
+        )
     }
 }
 
@@ -176,7 +202,9 @@ async fn read_lines(output: pipe::Receiver, mistake: Arc<OnceLock<String>>, hand
         match bytes.last() {
             Some(b'\n') if line.text.is_empty() => {}
             Some(b'\n') => handler(line),
-            _ if bytes.len() == BYTES_MAX => return line.reject(format!("is longer than {} MiB:", BYTES_MAX >> 20)),
+            _ if bytes.len() == BYTES_MAX => {
+                return line.reject(format!("is longer than {} MiB:", BYTES_MAX >> 20));
+            }
             // A kill may fall in the middle of a line.
             _ => return,
         }
@@ -186,7 +214,8 @@ async fn read_lines(output: pipe::Receiver, mistake: Arc<OnceLock<String>>, hand
 
 /// Returns the beginning of a line, without characters that would steer a terminal.
 pub fn shorten(line: &str) -> String {
-    let mut shown: String = line.chars().take(CHARS_SHOWN).map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let mut shown: String =
+        line.chars().take(CHARS_SHOWN).map(|c| if c.is_control() { ' ' } else { c }).collect();
     shown.extend(line.chars().nth(CHARS_SHOWN).map(|_| '…'));
     shown
 }
@@ -210,7 +239,10 @@ impl ProcessGroup {
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        let _ = rustix::process::kill_process_group(rustix::process::Pid::from_child(&self.leader), Signal::KILL);
+        let _ = rustix::process::kill_process_group(
+            rustix::process::Pid::from_child(&self.leader),
+            Signal::KILL,
+        );
         let _ = self.leader.wait();
     }
 }

@@ -55,15 +55,19 @@ mod linux {
         let filter = compile_filter(numbers);
         // A filter applies to the thread that installs it, and to the children of that thread.
         let (spawner, listener) = ChildSpawner::prepared(move || install(filter))?;
-        thread::Builder::new().name("syscalls".to_owned()).spawn(move || supervise(&listener, decide))?;
+        thread::Builder::new()
+            .name("syscalls".to_owned())
+            .spawn(move || supervise(&listener, decide))?;
         Ok(spawner)
     }
 
     /// Returns a BPF program that reports these calls, and allows all others.
     fn compile_filter(numbers: &[i64]) -> Vec<libc::sock_filter> {
-        let instruction = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
+        let instruction =
+            |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
         let number_offset = mem::offset_of!(libc::seccomp_data, nr) as u32;
-        let mut filter = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, number_offset)];
+        let mut filter =
+            vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, number_offset)];
         for number in numbers {
             let compare = instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, *number as u32);
             // For any other number, the jump skips the next instruction.
@@ -81,7 +85,9 @@ mod linux {
         let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
         let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
         // SAFETY: the program and its instructions outlive the call, which copies them.
-        let listener = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &program) };
+        let listener = unsafe {
+            libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &program)
+        };
         if listener < 0 {
             return Err(io::Error::last_os_error());
         }
@@ -91,7 +97,11 @@ mod linux {
 
     fn supervise(listener: &OwnedFd, mut decide: impl FnMut(&Syscall) -> SyscallDecision) {
         while let Some(request) = receive(listener) {
-            let call = Syscall { thread: request.pid, number: request.data.nr.into(), args: request.data.args };
+            let call = Syscall {
+                thread: request.pid,
+                number: request.data.nr.into(),
+                args: request.data.args,
+            };
             let (error, flags) = match decide(&call) {
                 SyscallDecision::Run => (0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
                 SyscallDecision::Fail(errno) => (-errno, 0),
@@ -107,7 +117,8 @@ mod linux {
     /// Waits for the next call. Returns none when no thread with the filter is left.
     fn receive(listener: &OwnedFd) -> Option<libc::seccomp_notif> {
         loop {
-            let mut poll = libc::pollfd { fd: listener.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+            let mut poll =
+                libc::pollfd { fd: listener.as_raw_fd(), events: libc::POLLIN, revents: 0 };
             // SAFETY: the pointer is to exactly one `pollfd`.
             unsafe { libc::poll(&mut poll, 1, -1) };
             if poll.revents & libc::POLLHUP != 0 {
@@ -117,7 +128,8 @@ mod linux {
             let mut request: libc::seccomp_notif = unsafe { mem::zeroed() };
             // SAFETY: the request has the type that this request of `ioctl` writes.
             if poll.revents & libc::POLLIN != 0
-                && unsafe { libc::ioctl(poll.fd, libc::SECCOMP_IOCTL_NOTIF_RECV, &mut request) } == 0
+                && unsafe { libc::ioctl(poll.fd, libc::SECCOMP_IOCTL_NOTIF_RECV, &mut request) }
+                    == 0
             {
                 return Some(request);
             }

@@ -1,6 +1,9 @@
 //! An index of the readers by their filters, so that an event wakes only the readers that want it.
 
-#![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
+#![allow(
+    clippy::disallowed_types,
+    reason = "the hash maps are only looked into, so their order does not count"
+)]
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -55,18 +58,26 @@ struct Wanted {
 impl Wanted {
     /// Returns the lists of the readers that want a key.
     fn lists<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Vec<Arc<Mark>>> {
-        let begins = (0..=key.len()).filter(|at| !self.prefixes.is_empty() && key.is_char_boundary(*at));
+        let begins =
+            (0..=key.len()).filter(|at| !self.prefixes.is_empty() && key.is_char_boundary(*at));
         self.keys.get(key).into_iter().chain(begins.filter_map(|at| self.prefixes.get(&key[..at])))
     }
 }
 
 impl Readers {
     pub fn new(published: u64) -> Self {
-        Self { published, of_all: Vec::new(), of_names: Wanted::default(), of_groups: Wanted::default() }
+        Self {
+            published,
+            of_all: Vec::new(),
+            of_names: Wanted::default(),
+            of_groups: Wanted::default(),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        let maps = [&self.of_names, &self.of_groups].into_iter().flat_map(|wanted| [&wanted.keys, &wanted.prefixes]);
+        let maps = [&self.of_names, &self.of_groups]
+            .into_iter()
+            .flat_map(|wanted| [&wanted.keys, &wanted.prefixes]);
         self.of_all.is_empty() && maps.into_iter().all(HashMap::is_empty)
     }
 
@@ -76,10 +87,19 @@ impl Readers {
             return change(&mut self.of_all);
         }
         let lists = [
-            (&mut self.of_names.keys, filter.names.iter().map(|name| name.as_str()).collect::<Vec<_>>()),
-            (&mut self.of_names.prefixes, filter.name_prefixes.iter().map(String::as_str).collect()),
+            (
+                &mut self.of_names.keys,
+                filter.names.iter().map(|name| name.as_str()).collect::<Vec<_>>(),
+            ),
+            (
+                &mut self.of_names.prefixes,
+                filter.name_prefixes.iter().map(String::as_str).collect(),
+            ),
             (&mut self.of_groups.keys, filter.groups.iter().map(|group| group.as_str()).collect()),
-            (&mut self.of_groups.prefixes, filter.group_prefixes.iter().map(String::as_str).collect()),
+            (
+                &mut self.of_groups.prefixes,
+                filter.group_prefixes.iter().map(String::as_str).collect(),
+            ),
         ];
         for (marks, texts) in lists {
             for text in texts {
@@ -105,7 +125,8 @@ impl Readers {
             Subject::Name(name) => self.of_names.lists(name.as_str()),
             Subject::Group(group) => self.of_groups.lists(group.as_str()),
         });
-        let mut lists = lists.chain([&self.of_all]).filter(|list| !list.is_empty()).collect::<Vec<_>>();
+        let mut lists =
+            lists.chain([&self.of_all]).filter(|list| !list.is_empty()).collect::<Vec<_>>();
         // The changes of one event are often of one group.
         lists.dedup_by_key(|list| list.as_ptr());
         let crowd = lists.iter().map(|list| list.len()).sum();

@@ -96,7 +96,9 @@ fn event_size(event: &ChangeSet) -> usize {
         Change::Registered { entry, previous, .. } | Change::Updated { entry, previous, .. } => {
             entry.meta.size() + previous.as_ref().map_or(0, |previous| previous.meta.size())
         }
-        Change::Ended { entry, .. } | Change::Joined { entry } | Change::Left { entry, .. } => entry.meta.size(),
+        Change::Ended { entry, .. } | Change::Joined { entry } | Change::Left { entry, .. } => {
+            entry.meta.size()
+        }
         Change::LeaseExpired { .. } | Change::Conflict { .. } => 0,
     };
     EVENT_BYTES + event.changes.iter().map(|change| CHANGE_BYTES + metas(change)).sum::<usize>()
@@ -129,7 +131,8 @@ impl Feed<ChangeSet> {
     /// Returns whether the history has all events with these numbers, and none of them changes a
     /// wanted name.
     pub fn is_unchanged(&self, mut numbers: Range<u64>, wants: &dyn Fn(&Name) -> bool) -> bool {
-        let is_wanted = |change: &Change| matches!(change.subject(), Some(Subject::Name(name)) if wants(name));
+        let is_wanted =
+            |change: &Change| matches!(change.subject(), Some(Subject::Name(name)) if wants(name));
         while numbers.start < numbers.end {
             let ring = self.ring();
             if numbers.start < ring.first || numbers.end > ring.next() {
@@ -137,7 +140,9 @@ impl Feed<ChangeSet> {
             }
 
             let end = numbers.end.min(numbers.start + SEARCH_LEN_MAX);
-            let mut events = ring.events.range((numbers.start - ring.first) as usize..(end - ring.first) as usize);
+            let mut events = ring
+                .events
+                .range((numbers.start - ring.first) as usize..(end - ring.first) as usize);
             if events.any(|slot| slot.event.content.changes.iter().any(is_wanted)) {
                 return false;
             }
@@ -200,7 +205,13 @@ impl<E> Feed<E> {
             ring.appended += weight as u64;
 
             let content = Arc::new(event);
-            let event = FeedEvent { number: ring.next(), content, weight, appended_at, encoded: OnceLock::new() };
+            let event = FeedEvent {
+                number: ring.next(),
+                content,
+                weight,
+                appended_at,
+                encoded: OnceLock::new(),
+            };
             ring.events.push_back(RingSlot { event: Arc::new(event), charged: weight });
             ring.trim();
         }
@@ -209,7 +220,8 @@ impl<E> Feed<E> {
     /// Adds to the weight of an event, unless the history has dropped the event meanwhile.
     fn charge(&self, event: &Arc<FeedEvent<E>>, weight: usize) {
         let mut ring = self.ring();
-        let slot = event.number.checked_sub(ring.first).and_then(|at| ring.events.get_mut(at as usize));
+        let slot =
+            event.number.checked_sub(ring.first).and_then(|at| ring.events.get_mut(at as usize));
         if let Some(slot) = slot.filter(|slot| Arc::ptr_eq(&slot.event, event)) {
             slot.charged += weight;
             ring.weight += weight;
@@ -261,11 +273,19 @@ impl<E> Feed<E> {
     }
 
     /// Returns up to `max` events whose weight is within a limit, but the first one in any case.
-    fn read_within(&self, from: u64, max: usize, weight_max: usize) -> Result<Vec<Arc<FeedEvent<E>>>, Gone> {
+    fn read_within(
+        &self,
+        from: u64,
+        max: usize,
+        weight_max: usize,
+    ) -> Result<Vec<Arc<FeedEvent<E>>>, Gone> {
         let ring = self.ring();
         // A number after the end is from before a restart.
         if !(ring.first..=ring.next()).contains(&from) {
-            return Err(Gone { first: ring.first, replaced: from < ring.began || from > ring.next() });
+            return Err(Gone {
+                first: ring.first,
+                replaced: from < ring.began || from > ring.next(),
+            });
         }
         let mut events = Vec::new();
         let mut weight = 0;
@@ -300,7 +320,8 @@ impl<E> StatePin<E> {
     /// the rest, so the sum over all of them counts each replaced entry once.
     pub fn replaced_weight(&self) -> usize {
         let ring = self.feed.ring();
-        let until = ring.pins.range(self.id + 1..).next().map_or(ring.appended, |(_, appended)| *appended);
+        let until =
+            ring.pins.range(self.id + 1..).next().map_or(ring.appended, |(_, appended)| *appended);
         usize::try_from(until - ring.pins[&self.id]).unwrap_or(usize::MAX)
     }
 }
@@ -318,7 +339,9 @@ impl<E> Ring<E> {
 
     /// Drops the oldest events until the ring is within its limits.
     fn trim(&mut self) {
-        while self.events.len() > self.len_max || (self.weight > self.weight_max && self.events.len() > 1) {
+        while self.events.len() > self.len_max
+            || (self.weight > self.weight_max && self.events.len() > 1)
+        {
             self.drop_oldest();
         }
     }

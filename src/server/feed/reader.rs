@@ -62,7 +62,11 @@ pub struct Reader {
 impl Feed<ChangeSet> {
     /// Returns a reader that begins with the next event.
     pub fn reader(&self, filter: &Filter) -> Reader {
-        let mark = Arc::new(Mark { first: AtomicU64::new(NONE), crowd: AtomicUsize::new(1), notify: Notify::new() });
+        let mark = Arc::new(Mark {
+            first: AtomicU64::new(NONE),
+            crowd: AtomicUsize::new(1),
+            notify: Notify::new(),
+        });
         let mut readers = self.readers();
         readers.each(filter, |marks| marks.push(mark.clone()));
         let next = readers.published;
@@ -120,7 +124,11 @@ impl Reader {
         if self.next == self.end {
             return Ok(Vec::new());
         }
-        let events = self.feed.read_within(self.next, max.min((self.end - self.next) as usize), READ_BYTES_MAX)?;
+        let events = self.feed.read_within(
+            self.next,
+            max.min((self.end - self.next) as usize),
+            READ_BYTES_MAX,
+        )?;
         self.next += events.len() as u64;
         Ok(events)
     }
@@ -130,7 +138,9 @@ impl Reader {
     pub fn follow(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
         let events = match self.read(max) {
             Ok(events) => events,
-            Err(Gone { replaced: false, .. }) if self.least_lag.is_none() => return Err(FollowError::Overflow),
+            Err(Gone { replaced: false, .. }) if self.least_lag.is_none() => {
+                return Err(FollowError::Overflow);
+            }
             Err(_) => return Err(FollowError::Resync),
         };
         if events.first().is_some_and(|oldest| oldest.number < self.first_live) {
@@ -153,14 +163,19 @@ impl Reader {
     /// Returns whether the wanted part of the unread events that were appended after this time
     /// exceeds [`SMALL_BACKLOG_BYTES`].
     fn has_large_backlog(&self, after: Instant) -> bool {
-        let is_wanted = |change: &&Change| change.subject().is_some_and(|subject| self.filter.wants(subject));
+        let is_wanted =
+            |change: &&Change| change.subject().is_some_and(|subject| self.filter.wants(subject));
         let (_, end) = self.feed.bounds();
         let mut backlog = 0;
         for from in (self.next..end).step_by(SEARCH_LEN_MAX as usize) {
-            let Ok(events) = self.feed.read_within(from, SEARCH_LEN_MAX as usize, usize::MAX) else { return true };
+            let Ok(events) = self.feed.read_within(from, SEARCH_LEN_MAX as usize, usize::MAX)
+            else {
+                return true;
+            };
             for event in events.iter().filter(|event| event.appended_at > after) {
                 let changes = &event.content.changes;
-                backlog += event.weight / changes.len().max(1) * changes.iter().filter(is_wanted).count();
+                backlog +=
+                    event.weight / changes.len().max(1) * changes.iter().filter(is_wanted).count();
             }
             if backlog > SMALL_BACKLOG_BYTES {
                 return true;
@@ -177,10 +192,15 @@ impl Reader {
 
     /// Returns the message with the wanted changes of an event, if it has any. `position` returns
     /// the position after the event, which has to be the same for all readers.
-    pub fn select(&self, event: &Arc<FeedEvent<ChangeSet>>, position: impl FnOnce() -> Position) -> Option<WatchItem> {
+    pub fn select(
+        &self,
+        event: &Arc<FeedEvent<ChangeSet>>,
+        position: impl FnOnce() -> Position,
+    ) -> Option<WatchItem> {
         let wanted = self.filter.apply(&event.content)?;
         let is_whole = Arc::ptr_eq(&wanted, &event.content);
-        let message = || WatchMessage { event: WatchEvent::Change(wanted), position: Some(position()) };
+        let message =
+            || WatchMessage { event: WatchEvent::Change(wanted), position: Some(position()) };
         if !is_whole {
             return Some(WatchItem::Own(message()));
         }
@@ -203,13 +223,16 @@ impl Reader {
         }
         self.mark.notify.notified().await;
         let crowd = u32::try_from(self.mark.crowd.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
-        self.pause_ends = Instant::now() + PAUSE_PER_READER.saturating_mul(crowd).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.pause_ends =
+            Instant::now() + PAUSE_PER_READER.saturating_mul(crowd).clamp(PAUSE_MIN, PAUSE_MAX);
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
         let mark = &self.mark;
-        self.feed.readers().each(&self.filter, |marks| marks.retain(|other| !Arc::ptr_eq(other, mark)));
+        self.feed
+            .readers()
+            .each(&self.filter, |marks| marks.retain(|other| !Arc::ptr_eq(other, mark)));
     }
 }

@@ -29,9 +29,14 @@ pub enum ClockMarkError {
     Io { path: PathBuf, error: io::Error },
     #[error("{path} is not a clock mark of this version: {REPLACE_NODE}")]
     Malformed { path: PathBuf },
-    #[error("{path} belongs to node {found}; this is node {node}: give each node its own data directory")]
+    #[error(
+        "{path} belongs to node {found}; this is node {node}: give each node its own data directory"
+    )]
     OtherNode { path: PathBuf, found: NodeId, node: NodeId },
-    #[error("run {run:x} has been used before; a run's random bits have to be drawn anew for each process")]
+    #[error(
+        "run {run:x} has been used before; a run's random bits have to be drawn anew for each \
+         process"
+    )]
     RunReused { run: u64 },
 }
 
@@ -102,7 +107,8 @@ impl ClockMark {
     /// Sets the mark ahead of this time, and of where it was. It is on disk when this returns.
     pub fn raise(&mut self, disk: &dyn Disk, last: u64, wall_ms: u64) -> io::Result<()> {
         let ahead = ahead(last).max(self.durable.saturating_add(HybridClock::time_of(1)));
-        let text = format!("quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n", self.node, self.run);
+        let text =
+            format!("quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n", self.node, self.run);
         disk.replace(&self.path, text.as_bytes())?;
         self.durable = ahead;
         Ok(())
@@ -142,7 +148,8 @@ mod tests {
     #[test]
     fn a_restarted_node_goes_on_above_its_former_times() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut mark, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, 10, 1_000_000).unwrap();
+        let (mut mark, mut hlc) =
+            ClockMark::open(&SystemDisk, directory.path(), 1, 10, 1_000_000).unwrap();
         let last = hlc.stamp(at(50_000, 1_050_000));
         assert!(is_due(last, mark.durable()));
         mark.raise(&SystemDisk, last, 1_050_000).unwrap();
@@ -156,7 +163,8 @@ mod tests {
     fn a_restarted_node_does_not_run_ahead_of_the_wall_clock() {
         let directory = tempfile::tempdir().unwrap();
         for (run, wall_ms) in [(10, 1_000_000), (11, 1_000_500), (12, 1_000_500), (13, 1_001_000)] {
-            let (_, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, run, wall_ms).unwrap();
+            let (_, mut hlc) =
+                ClockMark::open(&SystemDisk, directory.path(), 1, run, wall_ms).unwrap();
             assert_eq!(hlc.stamp(at(1, wall_ms + 1)), HybridClock::time_of(wall_ms + 1));
         }
     }

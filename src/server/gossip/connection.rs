@@ -59,7 +59,9 @@ impl ConnectionTask {
                     let peer = self.peer;
                     tokio::select! {
                         () = self.serve(link) => {}
-                        () = until_stuck(&runtime, peer) => tracing::debug!(peer, "a connection is stuck"),
+                        () = until_stuck(&runtime, peer) => {
+                            tracing::debug!(peer, "a connection is stuck")
+                        }
                     }
                 }
                 Ok(Err(error)) => {
@@ -96,7 +98,8 @@ impl ConnectionTask {
                     Some(frame) => {
                         // The frames keep their room until they are written.
                         let frames = self.with_queued(frame);
-                        let payloads = frames.iter().map(|frame| frame.bytes.clone()).collect::<Vec<_>>();
+                        let payloads =
+                            frames.iter().map(|frame| frame.bytes.clone()).collect::<Vec<_>>();
                         writer.send_all(&payloads).await
                     }
                     None => break,
@@ -131,7 +134,8 @@ impl ConnectionTask {
 async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {
-        let due_ms = match runtime.answered_ms(peer).filter(|answered_ms| *answered_ms >= opened_ms) {
+        let due_ms = match runtime.answered_ms(peer).filter(|answered_ms| *answered_ms >= opened_ms)
+        {
             Some(answered_ms) => answered_ms + STUCK_AFTER_MS,
             None => opened_ms + FIRST_ANSWER_TIMEOUT_MS,
         };

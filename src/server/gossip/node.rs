@@ -95,7 +95,10 @@ pub struct GossipNode {
 }
 
 /// Starts the registry. It answers `Starting` until it has asked its peers for their state.
-pub fn start(config: GossipConfig, links: Links) -> BoxFuture<'static, Result<GossipNode, GossipStartError>> {
+pub fn start(
+    config: GossipConfig,
+    links: Links,
+) -> BoxFuture<'static, Result<GossipNode, GossipStartError>> {
     // Boxed, so that it is compiled in this crate alone, and not again in the tests.
     Box::pin(start_parts(config, links))
 }
@@ -108,7 +111,9 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let disk = config.world.disk.clone();
     let directory = config.data_dir.join("ap");
     let node = config.node;
-    let opened = config.world.spawn_blocking(move || ClockMark::open(&*disk, &directory, node, identity.run, wall_ms));
+    let opened = config
+        .world
+        .spawn_blocking(move || ClockMark::open(&*disk, &directory, node, identity.run, wall_ms));
     let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
     let mut peers = config.peers.clone();
     peers.remove(&config.node);
@@ -152,7 +157,11 @@ impl GossipNode {
     pub fn memory_used(&self) -> MemoryUsed {
         let core = self.runtime.view();
         let usage = core.map().usage();
-        MemoryUsed { table: usage.bytes - usage.garbage, events: self.runtime.feed.weight(), log: core.kept_bytes() }
+        MemoryUsed {
+            table: usage.bytes - usage.garbage,
+            events: self.runtime.feed.weight(),
+            log: core.kept_bytes(),
+        }
     }
 
     /// Returns about how much memory the conflict records take.
@@ -171,7 +180,11 @@ impl GossipNode {
     }
 
     /// Returns conflict records after the one with this id, the oldest first.
-    pub fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+    pub fn conflicts(
+        &self,
+        after: Option<&RecordId>,
+        limit: usize,
+    ) -> Result<Vec<ConflictRecord>, FailureReason> {
         let view = self.runtime.view();
         // Without its peers' state a node would say that nobody has lost a name.
         if !view.is_serving() {

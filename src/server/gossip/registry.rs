@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name, Outcome,
-    Position, Query, Refusal, Reply, Revision, Token, WatchRequest,
+    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX,
+    Mode, Name, Outcome, Position, Query, Refusal, Reply, Revision, Token, WatchRequest,
 };
 use quorate_gossip::{Core, Executed, Now, OpId, RevisionParts, VersionVector};
 use tokio::sync::Notify;
@@ -17,8 +17,8 @@ use super::runtime::GossipRuntime;
 use super::watch;
 use crate::budget::Budget;
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-    WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
+    WatchFailure, WatchStream,
 };
 use crate::room::{Growth, TableAdmission, TableLimits, TableUsage};
 
@@ -44,12 +44,18 @@ impl Registry for GossipRegistry {
         Mode::Ap
     }
 
-    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        action: Action,
+        call: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         self.await_leases(action.lease_bound_to(), call.deadline).await;
         let actions = std::slice::from_ref(&action);
         // In slices, so that other callers get the lock in between.
         while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
-            && self.if_room(actions, call, |core, now| core.clear_lease(lease, credential.as_ref(), now))?
+            && self.if_room(actions, call, |core, now| {
+                core.clear_lease(lease, credential.as_ref(), now)
+            })?
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
             if Instant::now() + MARGIN >= call.deadline {
@@ -65,7 +71,11 @@ impl Registry for GossipRegistry {
         Ok(reply)
     }
 
-    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+    async fn batch(
+        &self,
+        actions: Vec<Action>,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         let (operations, time, mut reply) = self.if_room(&actions, call, |core, now| {
             let executed = actions.iter().map(|action| core.execute(call.by.as_ref(), action, now));
             let executed = executed.map(|Executed { outcome, operation }| (operation, outcome));
@@ -100,7 +110,11 @@ impl Registry for GossipRegistry {
         core.is_serving().then(|| core.contacts().cluster_size())
     }
 
-    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(
+        &self,
+        query: Query,
+        call: &QueryOptions,
+    ) -> Result<Reply<Answer>, QueryFailure> {
         if !self.runtime.view().is_serving() {
             return Err(QueryFailure(FailureReason::Starting));
         }
@@ -116,11 +130,19 @@ impl Registry for GossipRegistry {
         Ok(self.reply(&core, now, core.query(&query, call.include_hidden, now)))
     }
 
-    async fn watch(&self, request: WatchRequest, _deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        request: WatchRequest,
+        _deadline: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         Ok(Box::new(watch::begin(&self.runtime, request)?))
     }
 
-    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+    fn check_history(
+        &self,
+        since: Option<&Position>,
+        wants: &dyn Fn(&Name) -> bool,
+    ) -> Option<HistoryCheck> {
         self.runtime.start_events();
         let present = {
             let core = self.runtime.view();
@@ -130,7 +152,8 @@ impl Registry for GossipRegistry {
 
         let since = since.and_then(|since| RevisionParts::of(&since.revision).position);
         let is_unchanged = since.is_some_and(|since| {
-            since.run == present.run && self.runtime.feed.is_unchanged(since.next..present.next, wants)
+            since.run == present.run
+                && self.runtime.feed.is_unchanged(since.next..present.next, wants)
         });
         Some(HistoryCheck { position: present.revision().into(), is_unchanged })
     }
@@ -177,7 +200,9 @@ impl GossipRegistry {
             if map.bytes() + actions.len() * COMMAND_GROWTH_MAX >= limits.unreserved() {
                 // The reservation need not be kept, because the work is done under the same lock.
                 let growth = Growth::of(actions, call.by.as_ref(), map);
-                self.admission.reserve(growth, limits, || map.usage()).map_err(CommandFailure::NotApplied)?;
+                self.admission
+                    .reserve(growth, limits, || map.usage())
+                    .map_err(CommandFailure::NotApplied)?;
             }
             Ok(work(core, now))
         })?
@@ -205,7 +230,8 @@ impl GossipRegistry {
         if call.acks <= 1 {
             return None;
         }
-        let wanted: VersionVector = operations.into_iter().map(|operation| (operation.run, operation.number)).collect();
+        let wanted: VersionVector =
+            operations.into_iter().map(|operation| (operation.run, operation.number)).collect();
         if wanted.is_empty() {
             // Nothing was done, so nothing can be confirmed.
             return Some((1, call.acks));
@@ -219,23 +245,33 @@ impl GossipRegistry {
         // be asked.
         while wanted.iter().any(|(of, _)| of != run) && Instant::now() + ASK_AGAIN < call.deadline {
             self.runtime.step(|core, _, effects| core.contacts().ask_applied(None, effects));
-            if let Some(holding) = until(&self.runtime.confirmed, Instant::now() + ASK_AGAIN, enough).await {
+            if let Some(holding) =
+                until(&self.runtime.confirmed, Instant::now() + ASK_AGAIN, enough).await
+            {
                 return Some((holding, call.acks));
             }
         }
         let holding = until(&self.runtime.confirmed, call.deadline, enough).await;
-        Some((holding.unwrap_or_else(|| self.runtime.view().contacts().holders(&wanted).0), call.acks))
+        Some((
+            holding.unwrap_or_else(|| self.runtime.view().contacts().holders(&wanted).0),
+            call.acks,
+        ))
     }
 
     /// Waits until this node has applied what a revision names. The position of a watch names
     /// something only to the process that gave it.
-    async fn await_revision(&self, revision: &Revision, deadline: Instant) -> Result<(), QueryFailure> {
+    async fn await_revision(
+        &self,
+        revision: &Revision,
+        deadline: Instant,
+    ) -> Result<(), QueryFailure> {
         let RevisionParts { applied, position } = RevisionParts::of(revision);
         let has_applied = match applied {
             Some(wanted) => self.runtime.has_applied(&wanted, before(deadline)).await,
             None => position.is_some_and(|position| position.run == self.runtime.view().run()),
         };
-        let behind = || QueryFailure(FailureReason::Behind { applied: self.runtime.view().revision() });
+        let behind =
+            || QueryFailure(FailureReason::Behind { applied: self.runtime.view().revision() });
         has_applied.then_some(()).ok_or_else(behind)
     }
 
@@ -247,10 +283,13 @@ impl GossipRegistry {
         let mut missing = others;
         // A question is lost with a connection, on a link that was just cut, or at a starting peer.
         while missing > 0 {
-            if self.runtime.view().contacts().peers_in_reach().len() < others || Instant::now() + MARGIN >= deadline {
+            if self.runtime.view().contacts().peers_in_reach().len() < others
+                || Instant::now() + MARGIN >= deadline
+            {
                 return Err(no_quorum());
             }
-            self.runtime.step(|core, _, effects| core.contacts().ask_applied(Some(question.id), effects));
+            self.runtime
+                .step(|core, _, effects| core.contacts().ask_applied(Some(question.id), effects));
             let until = before(deadline).min(Instant::now() + ASK_AGAIN);
             while missing > 0
                 && let Some(version) = question.next(until).await
@@ -259,19 +298,30 @@ impl GossipRegistry {
                 missing -= 1;
             }
         }
-        self.runtime.has_applied(&theirs, before(deadline)).await.then_some(()).ok_or_else(no_quorum)
+        self.runtime
+            .has_applied(&theirs, before(deadline))
+            .await
+            .then_some(())
+            .ok_or_else(no_quorum)
     }
 
     /// Waits until leases are known here, as long as they may be on their way.
-    async fn await_leases<'a>(&self, leases: impl IntoIterator<Item = &'a LeaseId>, deadline: Instant) {
+    async fn await_leases<'a>(
+        &self,
+        leases: impl IntoIterator<Item = &'a LeaseId>,
+        deadline: Instant,
+    ) {
         let is_undecided = |lease: &&LeaseId| !self.runtime.view().is_lease_decided(lease);
         let missing = leases.into_iter().filter(is_undecided).collect::<Vec<_>>();
         if missing.is_empty() {
             return;
         }
-        self.runtime.step(|core, now, effects| missing.iter().for_each(|lease| core.look_for(lease, now, effects)));
+        self.runtime.step(|core, now, effects| {
+            missing.iter().for_each(|lease| core.look_for(lease, now, effects))
+        });
         let all_decided = || (!missing.iter().any(is_undecided)).then_some(());
-        until(&self.runtime.changed, deadline.min(Instant::now() + LEASE_TIMEOUT), all_decided).await;
+        until(&self.runtime.changed, deadline.min(Instant::now() + LEASE_TIMEOUT), all_decided)
+            .await;
     }
 }
 

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuar
 use std::time::Duration;
 
 use quorate_api::{ChangeSet, NodeId};
-use quorate_gossip::{Channel, Core, Effect, Effects, Envelope, Message, Now, PING_PERIOD_MS, VersionVector};
+use quorate_gossip::{
+    Channel, Core, Effect, Effects, Envelope, Message, Now, PING_PERIOD_MS, VersionVector,
+};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -70,7 +72,13 @@ impl Drop for PeerConnections {
 }
 
 impl GossipRuntime {
-    pub fn new(core: Core, mark: ClockMark, world: World, feed: Feed<ChangeSet>, progress_every: Duration) -> Self {
+    pub fn new(
+        core: Core,
+        mark: ClockMark,
+        world: World,
+        feed: Feed<ChangeSet>,
+        progress_every: Duration,
+    ) -> Self {
         let durable = AtomicU64::new(mark.durable());
         Self {
             core: RwLock::new(core),
@@ -155,7 +163,9 @@ impl GossipRuntime {
                 self.feed.publish();
                 self.certainty_changes.send_replace(());
             }
-            Effect::Applied { from, read, version } => self.quorum_reads.answer(from, read, version),
+            Effect::Applied { from, read, version } => {
+                self.quorum_reads.answer(from, read, version)
+            }
         }
     }
 
@@ -165,7 +175,9 @@ impl GossipRuntime {
         // On a lossy network one connection often stalls for over a second, but two rarely do at
         // once. A stall in either direction makes both nodes late for each other.
         if matches!(envelope.message, Message::Ping(_) | Message::Pong { .. })
-            && self.answered_ms(to).is_none_or(|answered_ms| answered_ms + LATE_AFTER_MS < self.now().ms)
+            && self
+                .answered_ms(to)
+                .is_none_or(|answered_ms| answered_ms + LATE_AFTER_MS < self.now().ms)
         {
             self.send_over(Channel::Sync, to, envelope);
         }

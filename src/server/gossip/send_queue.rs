@@ -48,5 +48,6 @@ impl SendQueue {
 /// Returns the encoded message, and how many permits it takes. None: the message fits no frame.
 fn encode(envelope: &Envelope) -> Option<(Bytes, u32)> {
     let bytes = Bytes::from(envelope.encode());
-    (bytes.len() <= FRAME_LEN_MAX).then(|| (bytes.clone(), bytes.len().div_ceil(PERMIT_BYTES) as u32))
+    (bytes.len() <= FRAME_LEN_MAX)
+        .then(|| (bytes.clone(), bytes.len().div_ceil(PERMIT_BYTES) as u32))
 }

@@ -20,10 +20,16 @@ use crate::panics::contained;
 const TICK: Duration = Duration::from_millis(50);
 
 /// Starts all tasks of a node.
-pub fn spawn(runtime: &Arc<GossipRuntime>, peers: &BTreeMap<NodeId, String>, links: &Links) -> Vec<AbortHandle> {
+pub fn spawn(
+    runtime: &Arc<GossipRuntime>,
+    peers: &BTreeMap<NodeId, String>,
+    links: &Links,
+) -> Vec<AbortHandle> {
     let mut tasks = Vec::new();
     for purpose in [Purpose::Operations, Purpose::Sync] {
-        tasks.push(tokio::spawn(accept_all(Arc::clone(runtime), links.accept(purpose))).abort_handle());
+        tasks.push(
+            tokio::spawn(accept_all(Arc::clone(runtime), links.accept(purpose))).abort_handle(),
+        );
     }
     connect(runtime, peers, links);
     tasks.push(tokio::spawn(tick_for_ever(Arc::clone(runtime))).abort_handle());
@@ -49,7 +55,12 @@ pub async fn disconnect(runtime: Arc<GossipRuntime>, removed: BTreeSet<NodeId>) 
     runtime.peers.write().expect("no panic while held").retain(|node, _| !removed.contains(node));
 }
 
-fn open_connections(runtime: &Arc<GossipRuntime>, peer: NodeId, addr: &str, links: &Links) -> PeerConnections {
+fn open_connections(
+    runtime: &Arc<GossipRuntime>,
+    peer: NodeId,
+    addr: &str,
+    links: &Links,
+) -> PeerConnections {
     let has_dialled = watch::Sender::new(());
     let mut tasks = Vec::new();
     let mut open = |channel| {
@@ -57,7 +68,15 @@ fn open_connections(runtime: &Arc<GossipRuntime>, peer: NodeId, addr: &str, link
         let runtime = Arc::clone(runtime);
         let links = links.clone();
         let addr = addr.to_owned();
-        let task = ConnectionTask { runtime, links, peer, addr, channel, queue, has_dialled: has_dialled.subscribe() };
+        let task = ConnectionTask {
+            runtime,
+            links,
+            peer,
+            addr,
+            channel,
+            queue,
+            has_dialled: has_dialled.subscribe(),
+        };
         tasks.push(tokio::spawn(task.run()).abort_handle());
         sender
     };
@@ -93,7 +112,10 @@ async fn read_all(runtime: Arc<GossipRuntime>, mut link: Link) {
             }
         };
         let Some(envelope) = Envelope::decode(&payload) else {
-            tracing::warn!(peer = link.peer, "a message that is not well formed: the connection is closed");
+            tracing::warn!(
+                peer = link.peer,
+                "a message that is not well formed: the connection is closed"
+            );
             return;
         };
         runtime.step(|core, now, effects| core.receive(link.peer, envelope, now, effects));

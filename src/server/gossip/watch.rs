@@ -7,7 +7,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use quorate_api::{FailureReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest};
+use quorate_api::{
+    FailureReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+};
 use quorate_gossip::{Core, EntryScan, EventPosition, RevisionParts, Run};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -47,7 +49,10 @@ enum Stage {
 }
 
 /// Begins a watch.
-pub fn begin(runtime: &Arc<GossipRuntime>, request: WatchRequest) -> Result<GossipWatch, WatchFailure> {
+pub fn begin(
+    runtime: &Arc<GossipRuntime>,
+    request: WatchRequest,
+) -> Result<GossipWatch, WatchFailure> {
     if !runtime.view().is_serving() {
         return Err(WatchFailure::Failed(FailureReason::Starting));
     }
@@ -56,7 +61,9 @@ pub fn begin(runtime: &Arc<GossipRuntime>, request: WatchRequest) -> Result<Goss
         let core = runtime.view();
         let resumed = match &request.from {
             WatchFrom::Now => None,
-            WatchFrom::After(from) | WatchFrom::Resume(from) => resume(runtime, &core, &request.filter, &from.revision),
+            WatchFrom::After(from) | WatchFrom::Resume(from) => {
+                resume(runtime, &core, &request.filter, &from.revision)
+            }
         };
         (core.position(), resumed)
     };
@@ -95,7 +102,12 @@ pub fn begin(runtime: &Arc<GossipRuntime>, request: WatchRequest) -> Result<Goss
 
 /// Returns the number of the first event after a revision. None: this process cannot know what the
 /// watcher has missed.
-fn resume(runtime: &GossipRuntime, core: &Core, filter: &Filter, revision: &Revision) -> Option<u64> {
+fn resume(
+    runtime: &GossipRuntime,
+    core: &Core,
+    filter: &Filter,
+    revision: &Revision,
+) -> Option<u64> {
     let (first, end) = runtime.feed.bounds();
     if let Some(EventPosition { run, next }) = RevisionParts::of(revision).position {
         return (run == core.run() && (first..=end).contains(&next)).then_some(next);
@@ -162,12 +174,16 @@ impl GossipWatch {
         self.report_certainty(first);
         for event in &events {
             self.scan.take_if(|scan| event.number >= scan.end());
-            let Some(rest) = self.scan.as_ref().and_then(|scan| scan.rest(event.number, &event.content)) else {
+            let Some(rest) =
+                self.scan.as_ref().and_then(|scan| scan.rest(event.number, &event.content))
+            else {
                 let wanted = self.events.select(event, || self.position(event.number + 1));
                 self.pending.extend(wanted);
                 continue;
             };
-            if let Some(wanted) = self.filter.apply(&Arc::new(rest)).filter(|wanted| !wanted.changes.is_empty()) {
+            if let Some(wanted) =
+                self.filter.apply(&Arc::new(rest)).filter(|wanted| !wanted.changes.is_empty())
+            {
                 self.push(WatchEvent::Change(wanted), Some(event.number + 1));
             }
         }

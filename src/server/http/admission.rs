@@ -19,8 +19,8 @@ use super::rejection::Rejection;
 use crate::service::{OpenConnections, Principal, StreamTicket, Usage};
 
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
-const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, Quorate-Revision, \
-                               Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms, Quorate-Cluster-Id";
+const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, \
+    Quorate-Revision, Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms, Quorate-Cluster-Id";
 
 /// The resources of a node that are limited by amount.
 #[derive(Clone, Copy, Debug)]
@@ -92,8 +92,14 @@ impl Permit {
     /// Keeps the permit until the answer has been sent or its connection has ended.
     pub fn attach(self, response: Response<Body>) -> Response<Body> {
         let (head, body) = response.into_parts();
-        let bytes = to_bytes(body, usize::MAX).now_or_never().and_then(Result::ok).expect("the body is in memory");
-        Response::from_parts(head, Body::from(Bytes::from_owner(PermittedBytes { bytes, _permit: self })))
+        let bytes = to_bytes(body, usize::MAX)
+            .now_or_never()
+            .and_then(Result::ok)
+            .expect("the body is in memory");
+        Response::from_parts(
+            head,
+            Body::from(Bytes::from_owner(PermittedBytes { bytes, _permit: self })),
+        )
     }
 }
 
@@ -154,8 +160,14 @@ impl Streams {
     /// Returns a permit for one more stream, or refuses the request.
     pub fn acquire(&self, kind: StreamKind, caller: &Principal) -> Result<StreamPermit, Rejection> {
         let ticket = self.connections.open_stream(caller, self.max);
-        let ticket = ticket.ok_or_else(|| Rejection::overloaded("there are as many streams as this server allows"))?;
-        Ok(StreamPermit { stop: self.stop.subscribe(), ticket, _open: self.open[kind as usize].clone() })
+        let ticket = ticket.ok_or_else(|| {
+            Rejection::overloaded("there are as many streams as this server allows")
+        })?;
+        Ok(StreamPermit {
+            stop: self.stop.subscribe(),
+            ticket,
+            _open: self.open[kind as usize].clone(),
+        })
     }
 
     /// Returns the number of open streams of a kind.
@@ -189,9 +201,11 @@ pub(super) fn is_unlimited(path: &str) -> bool {
 pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
     let Ok(origin) = origin.to_str() else { return false };
     let same = |known: &str| known.trim_end_matches('/').eq_ignore_ascii_case(origin);
-    let is_node =
-        |url: &str| same(url) || (is_loopback(url) && LOOPBACK.iter().any(|name| same(&with_host(url, name))));
-    state.allow_origins.iter().any(|known| same(known)) || state.service.node_urls().any(|(_, url)| is_node(&url))
+    let is_node = |url: &str| {
+        same(url) || (is_loopback(url) && LOOPBACK.iter().any(|name| same(&with_host(url, name))))
+    };
+    state.allow_origins.iter().any(|known| same(known))
+        || state.service.node_urls().any(|(_, url)| is_node(&url))
 }
 
 pub(super) fn foreign_origin() -> Rejection {
@@ -203,7 +217,11 @@ pub(super) fn foreign_origin() -> Rejection {
 ///
 /// Refuses a host name that a foreign web page may have pointed at this machine. Health and metrics
 /// have no entries in them, and probes ask for them under any name.
-pub(super) fn check_host(state: &HttpState, uri: &Uri, headers: &HeaderMap) -> Result<(), Rejection> {
+pub(super) fn check_host(
+    state: &HttpState,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Result<(), Rejection> {
     let host = uri.host().or_else(|| headers.get(HOST)?.to_str().ok().map(without_port));
     let Some(host) = host.map(|host| host.trim_end_matches('.')) else { return Ok(()) };
     let is_in = |url: &str| split_url(url).is_some_and(|(_, known, _)| is_same_name(known, host));
@@ -213,7 +231,8 @@ pub(super) fn check_host(state: &HttpState, uri: &Uri, headers: &HeaderMap) -> R
     {
         return Ok(());
     }
-    let detail = format!("if {host} is a name of this server, start the server with --allow-host {host}");
+    let detail =
+        format!("if {host} is a name of this server, start the server with --allow-host {host}");
     Err(Rejection { code: Code::UnknownHost, detail: detail.into() })
 }
 
@@ -222,11 +241,15 @@ pub(super) fn preflight() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
-    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE"));
+    headers.insert(
+        ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE"),
+    );
     headers.insert(
         ACCESS_CONTROL_ALLOW_HEADERS,
         HeaderValue::from_static(
-            "Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID, Quorate-Cluster-Id",
+            "Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID, \
+             Quorate-Cluster-Id",
         ),
     );
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));

@@ -26,7 +26,8 @@ pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
     let (value, None) = (values.next().ok_or(AuthError::Missing)?, values.next()) else {
         return Err(AuthError::Invalid);
     };
-    let (scheme, token) = value.as_bytes().split_at_checked(BEARER.len()).ok_or(AuthError::Invalid)?;
+    let (scheme, token) =
+        value.as_bytes().split_at_checked(BEARER.len()).ok_or(AuthError::Invalid)?;
     if !scheme.eq_ignore_ascii_case(BEARER) {
         return Err(AuthError::Invalid);
     }
@@ -43,9 +44,12 @@ impl AuthError {
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let (challenge, detail) = match self {
             Self::Missing => ("Bearer", "send the header Authorization: Bearer TOKEN"),
-            Self::Invalid => ("Bearer error=\"invalid_token\"", "this server does not know that token"),
+            Self::Invalid => {
+                ("Bearer error=\"invalid_token\"", "this server does not know that token")
+            }
         };
-        let mut response = Rejection { code: Code::Unauthorized, detail: detail.into() }.respond(method);
+        let mut response =
+            Rejection { code: Code::Unauthorized, detail: detail.into() }.respond(method);
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         response
     }

@@ -3,8 +3,8 @@
 use axum::body::{Body, Bytes};
 use axum::http::Method;
 use quorate_api::{
-    Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, DeletePrefixBody, DeletedPageBody, IDENT_LEN_MAX,
-    META_LEN_MAX, PAGE_BYTES_MAX, batch, write,
+    Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, DeletePrefixBody, DeletedPageBody,
+    IDENT_LEN_MAX, META_LEN_MAX, PAGE_BYTES_MAX, batch, write,
 };
 
 use super::admission::Resource;
@@ -18,26 +18,40 @@ use crate::registry::{REFUSED_META_LEN_MAX, limit_refused_metas};
 pub fn routes() -> Vec<Route> {
     vec![
         Route::new(Method::POST, "/batch", |request, body| Box::pin(apply(request, body)))
-            .named("batch", "apply_batch", "Applies up to 1,000 commands in order, and returns the result of each.")
+            .named(
+                "batch",
+                "apply_batch",
+                "Applies up to 1,000 commands in order, and returns the result of each.",
+            )
             .description(
-                "A refused command does not stop the others. If any command is malformed, the whole batch is refused \
-                 and nothing is applied. In `cp` a batch is one log entry, so all of it is applied or none. Lease \
-                 commands are not allowed in a batch.",
+                "A refused command does not stop the others. If any command is malformed, the \
+                 whole batch is refused and nothing is applied. In `cp` a batch is one log entry, \
+                 so all of it is applied or none. Lease commands are not allowed in a batch.",
             )
             .params(WRITE_OPTIONS)
             .body::<BatchBody>()
             .answer::<BatchResultsBody>(200, "One status for each command, in their order.")
             .command_problems(&[FAILURES, &[Code::Full]]),
-        Route::new(Method::POST, "/delete-prefix", |request, body| Box::pin(delete_prefix(request, body)))
-            .named("batch", "delete_prefix", "Deletes one page of the names, or members of groups, under a prefix.")
-            .description(
-                "A page has up to 1,000 entries. Repeat the request with `after` until `next` is null. The caller \
-                 needs the permission to write the whole prefix. The outcome in an error is that of this page alone.",
-            )
-            .params(WRITE_OPTIONS)
-            .body::<DeletePrefixBody>()
-            .answer::<DeletedPageBody>(200, "The number of entries on this page, and the cursor of the next one.")
-            .command_problems(&[FAILURES, &[Code::Full]]),
+        Route::new(Method::POST, "/delete-prefix", |request, body| {
+            Box::pin(delete_prefix(request, body))
+        })
+        .named(
+            "batch",
+            "delete_prefix",
+            "Deletes one page of the names, or members of groups, under a prefix.",
+        )
+        .description(
+            "A page has up to 1,000 entries. Repeat the request with `after` until `next` is null. \
+             The caller needs the permission to write the whole prefix. The outcome in an error is \
+             that of this page alone.",
+        )
+        .params(WRITE_OPTIONS)
+        .body::<DeletePrefixBody>()
+        .answer::<DeletedPageBody>(
+            200,
+            "The number of entries on this page, and the cursor of the next one.",
+        )
+        .command_problems(&[FAILURES, &[Code::Full]]),
     ]
 }
 
@@ -45,14 +59,17 @@ async fn delete_prefix(request: &HttpRequest<'_>, body: &mut Body) -> HandlerRes
     let (options, _, sent) = request.read_command(body).await?;
     let deletion = parse_json::<DeletePrefixBody>(&sent)?;
     if !(1..=IDENT_LEN_MAX).contains(&deletion.prefix.len()) {
-        let why = format!("pass a prefix of 1 to {IDENT_LEN_MAX} bytes: an empty one would delete everything");
+        let why = format!(
+            "pass a prefix of 1 to {IDENT_LEN_MAX} bytes: an empty one would delete everything"
+        );
         return Err(Rejection::malformed(why));
     }
     request.caller.check_write(&deletion.prefix)?;
     // The request is short, but the node holds a whole page until the batch is applied.
     request.permit.take_or_refuse(Resource::AnswerBytes, PAGE_BYTES_MAX)?;
 
-    let result = request.service().delete_prefix(request.caller, request.mode, &deletion, options).await?;
+    let result =
+        request.service().delete_prefix(request.caller, request.mode, &deletion, options).await?;
     // A repetition could delete entries that were registered in the meantime.
     Ok(request.respond(result, false, |page, _| json(200, write::bytes(128, page))))
 }
@@ -60,18 +77,22 @@ async fn delete_prefix(request: &HttpRequest<'_>, body: &mut Body) -> HandlerRes
 async fn apply(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, _, sent) = request.read_command(body).await?;
     let actions = actions(request, sent)?;
-    let mut result = request.service().batch(request.caller, request.mode, actions, options).await?;
+    let mut result =
+        request.service().batch(request.caller, request.mode, actions, options).await?;
     if let Ok(reply) = &mut result {
         limit_refused_metas(&mut reply.value);
     }
     // Never safe to retry: a command of the batch may have ended what another had registered.
-    Ok(request.respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
+    Ok(request
+        .respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
 }
 
 fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, Rejection> {
     let BatchBody { commands } = parse_json(&sent)?;
     if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
-        return Err(Rejection::malformed(format!("commands has to hold 1 to {BATCH_LEN_MAX} of them")));
+        return Err(Rejection::malformed(format!(
+            "commands has to hold 1 to {BATCH_LEN_MAX} of them"
+        )));
     }
     let action = |(at, item)| {
         let action = batch::read_command(request.mode, item)
@@ -80,7 +101,8 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, Rejection>
         request.caller.check_action(&action)?;
         Ok(action)
     };
-    let actions = commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, Rejection>>()?;
+    let actions =
+        commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, Rejection>>()?;
     // Room for the answer is taken now, since an applied batch can no longer be refused.
     let refused = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
     request.permit.take_or_refuse(Resource::AnswerBytes, sent.len() + refused)?;

@@ -34,11 +34,16 @@ impl<'a> HttpRequest<'a> {
 
     /// Reads a command that knows neither `If-Match` nor `If-None-Match`. To ignore them would do
     /// what the caller meant to prevent.
-    pub async fn read_command(&self, body: &mut Body) -> Result<(WriteOptions, Params<'a>, Bytes), Rejection> {
+    pub async fn read_command(
+        &self,
+        body: &mut Body,
+    ) -> Result<(WriteOptions, Params<'a>, Bytes), Rejection> {
         let read = self.read_conditional_command(body).await?;
         for name in [IF_MATCH, IF_NONE_MATCH] {
             if self.head.headers.contains_key(&name) {
-                return Err(Rejection::malformed(format!("{name} has no meaning here; a grant is named by token=")));
+                return Err(Rejection::malformed(format!(
+                    "{name} has no meaning here; a grant is named by token="
+                )));
             }
         }
         Ok(read)
@@ -65,15 +70,24 @@ impl<'a> HttpRequest<'a> {
     }
 
     /// Executes a registration or a join. With `ttl_ms`, the entry gets a new lease.
-    pub async fn put_entry(&self, action: Action, ttl_ms: Option<u64>, options: WriteOptions) -> HandlerResult {
+    pub async fn put_entry(
+        &self,
+        action: Action,
+        ttl_ms: Option<u64>,
+        options: WriteOptions,
+    ) -> HandlerResult {
         let Some(ttl_ms) = ttl_ms else { return self.execute(action, options).await };
         if action.lease_bound_to().is_some() {
-            return Err(Rejection::malformed("pass either ttl_ms for a new lease, or lease for an existing one"));
+            return Err(Rejection::malformed(
+                "pass either ttl_ms for a new lease, or lease for an existing one",
+            ));
         }
         check_ttl(ttl_ms)?;
 
         // Boxed, so that the future of an ordinary write does not grow.
-        let result = Box::pin(self.service().acquire(self.caller, self.mode, action, ttl_ms, options)).await?;
+        let result =
+            Box::pin(self.service().acquire(self.caller, self.mode, action, ttl_ms, options))
+                .await?;
         Ok(self.outcome(result, false))
     }
 
@@ -86,7 +100,8 @@ impl<'a> HttpRequest<'a> {
         }
         // Without this check the read would fail with `no_quorum`, and clients would repeat it.
         if let Consistency::Quorum(nodes) = options.consistency
-            && let Some(max) = self.service().read_nodes_max(self.caller, self.mode)?.filter(|max| nodes > *max)
+            && let Some(max) =
+                self.service().read_nodes_max(self.caller, self.mode)?.filter(|max| nodes > *max)
         {
             return Err(Rejection::malformed(format!(
                 "r={nodes} is more than the cluster's size: use r={max} at most"
@@ -106,7 +121,8 @@ impl<'a> HttpRequest<'a> {
 
     /// Asks a query, and returns the answer.
     pub async fn query(&self, query: Query, options: &QueryOptions) -> HandlerResult {
-        let group = if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };
+        let group =
+            if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };
         let result = self.service().query(self.caller, self.mode, query, options).await?;
         Ok(self.answer(group.as_ref(), result))
     }

@@ -3,8 +3,8 @@
 use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
-    AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody, Faults, LinkFault,
-    RecordId, UsageBody, write,
+    AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody,
+    Faults, LinkFault, RecordId, UsageBody, write,
 };
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
@@ -20,19 +20,35 @@ const FAULTS_OFF: &str = "faults are off; they are there on a server started wit
 const DELAY_MS_MAX: u64 = 60_000;
 
 pub fn routes() -> Vec<Route> {
-    let probes = ObjectBuilder::new().additional_properties(Some(ObjectBuilder::new().schema_type(Type::Boolean)));
+    let probes = ObjectBuilder::new()
+        .additional_properties(Some(ObjectBuilder::new().schema_type(Type::Boolean)));
     vec![
         Route::new(Method::GET, "/v1/cluster", |request, _| Box::pin(status(request)))
-            .named("cluster", "cluster_status", "Returns the status of the cluster as this node sees it.")
+            .named(
+                "cluster",
+                "cluster_status",
+                "Returns the status of the cluster as this node sees it.",
+            )
             .params(&[TIMEOUT])
             .answer::<ClusterStatus>(200, "The cluster."),
         Route::new(Method::GET, "/v1/credential", |request, _| Box::pin(credential(request)))
-            .named("cluster", "get_credential", "Returns the name and the rights of the caller's credential.")
+            .named(
+                "cluster",
+                "get_credential",
+                "Returns the name and the rights of the caller's credential.",
+            )
             .params(&[TIMEOUT])
             .answer::<CredentialBody>(200, "The caller's rights."),
         Route::new(Method::GET, "/v1/usage", |request, _| Box::pin(usage(request)))
-            .named("cluster", "get_usage", "Returns the usage by credential and by top-level prefix. For admins.")
-            .description("The server reads its whole copy of both registries, which may need a long `timeout_ms`.")
+            .named(
+                "cluster",
+                "get_usage",
+                "Returns the usage by credential and by top-level prefix. For admins.",
+            )
+            .description(
+                "The server reads its whole copy of both registries, which may need a long \
+                 `timeout_ms`.",
+            )
             .params(&[TIMEOUT])
             .answer::<UsageBody>(200, "The usage.")
             .problems(&[NODE_FAILURES]),
@@ -45,15 +61,17 @@ pub fn routes() -> Vec<Route> {
             .params(&[AFTER, LIMIT, TIMEOUT])
             .answer::<ConflictsBody>(200, "One page.")
             .problems(&[&[Code::Starting]]),
-        Route::new(Method::POST, "/v1/ap/conflicts/{id}/ack", |request, _| Box::pin(acknowledge(request)))
-            .named(
-                "conflicts",
-                "acknowledge_conflict",
-                "Acknowledges a conflict record on behalf of its loser. Safe to repeat.",
-            )
-            .params(&[RECORD, TIMEOUT])
-            .answer::<AcknowledgedBody>(200, "Acknowledged.")
-            .problems(&[&[Code::Starting, Code::NotFound]]),
+        Route::new(Method::POST, "/v1/ap/conflicts/{id}/ack", |request, _| {
+            Box::pin(acknowledge(request))
+        })
+        .named(
+            "conflicts",
+            "acknowledge_conflict",
+            "Acknowledges a conflict record on behalf of its loser. Safe to repeat.",
+        )
+        .params(&[RECORD, TIMEOUT])
+        .answer::<AcknowledgedBody>(200, "Acknowledged.")
+        .problems(&[&[Code::Starting, Code::NotFound]]),
         Route::new(Method::GET, "/v1/faults", |request, _| Box::pin(faults(request)))
             .named("faults", "get_faults", "Returns the faults that are active at this node.")
             .params(&[TIMEOUT])
@@ -73,7 +91,10 @@ pub fn routes() -> Vec<Route> {
         Route::new(Method::GET, "/v1/faults/probe", |request, _| Box::pin(probe(request)))
             .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")
             .params(&[TIMEOUT])
-            .response(200, response("For the id of each peer, whether the peer answered.", JSON, probes))
+            .response(
+                200,
+                response("For the id of each peer, whether the peer answered.", JSON, probes),
+            )
             .problems(&[&[Code::NoSuchRoute]]),
     ]
 }
@@ -116,9 +137,10 @@ async fn acknowledge(request: &HttpRequest<'_>) -> HandlerResult {
     request.deadline()?;
     match request.service().acknowledge_conflict(request.caller, &request.segment(&RECORD)?)? {
         Ok(true) => Ok(json(200, write::bytes(32, &AcknowledgedBody { acknowledged: true }))),
-        Ok(false) => {
-            Err(Rejection { code: Code::NotFound, detail: "this node knows no conflict record of that id".into() })
-        }
+        Ok(false) => Err(Rejection {
+            code: Code::NotFound,
+            detail: "this node knows no conflict record of that id".into(),
+        }),
         Err(reason) => Ok(request.failure(&reason, Some(Certainty::NotApplied), true)),
     }
 }

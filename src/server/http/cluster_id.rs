@@ -16,7 +16,8 @@ pub(super) struct ClusterIdHeader {
 impl ClusterIdHeader {
     pub fn new(id: &str) -> Self {
         // Generated ids are hexadecimal, but this id was read from a disk or sent by a peer.
-        let value = HeaderValue::try_from(quote(id).to_string()).expect("percent-encoded text is visible ASCII");
+        let value = HeaderValue::try_from(quote(id).to_string())
+            .expect("percent-encoded text is visible ASCII");
         Self { name: HeaderName::from_static(header::CLUSTER_ID), value }
     }
 
@@ -30,11 +31,15 @@ impl ClusterIdHeader {
     /// as its access tokens. Clients treat those rejections as final, and would not fail over.
     pub fn check(&self, request: &HeaderMap) -> Result<(), Rejection> {
         let is_other = |id: &&HeaderValue| !id.is_empty() && **id != self.value;
-        let Some(expected) = request.get_all(&self.name).iter().find(is_other) else { return Ok(()) };
+        let Some(expected) = request.get_all(&self.name).iter().find(is_other) else {
+            return Ok(());
+        };
 
         let expected = String::from_utf8_lossy(expected.as_bytes());
         let actual = String::from_utf8_lossy(self.value.as_bytes());
-        let detail = format!("the request is for cluster {expected:.64}, but this server belongs to cluster {actual}");
+        let detail = format!(
+            "the request is for cluster {expected:.64}, but this server belongs to cluster {actual}"
+        );
         Err(Rejection { code: Code::WrongCluster, detail: detail.into() })
     }
 }

@@ -53,11 +53,16 @@ pub(super) enum Destination {
 }
 
 impl Endpoint {
-    pub async fn answer(&self, request: Request<Body>, from: Option<RequestSource<'_>>) -> Response<Body> {
+    pub async fn answer(
+        &self,
+        request: Request<Body>,
+        from: Option<RequestSource<'_>>,
+    ) -> Response<Body> {
         let context = &*self.context;
         let (head, mut body) = request.into_parts();
         let origin = head.headers.get(ORIGIN);
-        let is_known = origin.is_some_and(|origin| admission::is_known_origin(&context.state, origin));
+        let is_known =
+            origin.is_some_and(|origin| admission::is_known_origin(&context.state, origin));
         let mut response = match self.admit(&head, from, is_known) {
             Ok((caller, permit)) => {
                 let response = self.call(&head, &mut body, &caller, &permit).await;
@@ -66,7 +71,9 @@ impl Endpoint {
                 let response = self.limit_answer(response, &head, &caller);
                 match response.extensions().get() {
                     Some(Code::Forbidden) => context.state.service.refused_callers().add(&caller),
-                    Some(Code::Overloaded) => context.state.service.connections().note_rejection(&caller),
+                    Some(Code::Overloaded) => {
+                        context.state.service.connections().note_rejection(&caller)
+                    }
                     Some(_) | None => {}
                 }
                 response
@@ -79,7 +86,12 @@ impl Endpoint {
         }
         response.headers_mut().insert(NODE, context.node.clone());
         let code = response.extensions().get::<Code>().copied();
-        context.requests.count(self.counter, head.method.as_str(), response.status().as_u16(), code);
+        context.requests.count(
+            self.counter,
+            head.method.as_str(),
+            response.status().as_u16(),
+            code,
+        );
         if code == Some(Code::Overloaded) {
             context.state.service.meter().overloaded.inc();
         }
@@ -102,14 +114,20 @@ impl Endpoint {
                 return Err(Box::new(admission::preflight()));
             }
         }
-        self.context.cluster_id.check(headers).map_err(|rejection| Box::new(rejection.respond(method)))?;
+        self.context
+            .cluster_id
+            .check(headers)
+            .map_err(|rejection| Box::new(rejection.respond(method)))?;
         let address = from.and_then(|from| from.address);
         let caller = match auth::authenticate(&self.context.state.service, head) {
             Ok(caller) => caller.at(address),
             // These requests are bounded by their connections. If they counted, callers without an
             // access token could use up the requests of all others.
             Err(_) if auth::is_public(uri.path()) => {
-                return Ok((Principal::unknown(), Permit::new(&self.context.limits, &Principal::unknown())));
+                return Ok((
+                    Principal::unknown(),
+                    Permit::new(&self.context.limits, &Principal::unknown()),
+                ));
             }
             Err(error) => {
                 self.context.state.service.refused_callers().add(&Principal::unknown().at(address));
@@ -119,7 +137,9 @@ impl Endpoint {
         let permit = Permit::new(&self.context.limits, &caller);
         let admitted = match from.is_none_or(|from| from.ticket.admit(&caller)) {
             true => permit.take_or_refuse(Resource::Requests, 1),
-            false => Err(Rejection::overloaded("this node holds as many connections as it may; nothing was begun")),
+            false => Err(Rejection::overloaded(
+                "this node holds as many connections as it may; nothing was begun",
+            )),
         };
         match admitted {
             Err(rejection) if !admission::is_unlimited(uri.path()) => {
@@ -130,9 +150,17 @@ impl Endpoint {
         }
     }
 
-    async fn call(&self, head: &Parts, body: &mut Body, caller: &Principal, permit: &Permit) -> Response<Body> {
+    async fn call(
+        &self,
+        head: &Parts,
+        body: &mut Body,
+        caller: &Principal,
+        permit: &Permit,
+    ) -> Response<Body> {
         let (handler, template, declared, path_mode) = match &self.destination {
-            Destination::Route { handler, template, params, mode } => (handler, template, params, *mode),
+            Destination::Route { handler, template, params, mode } => {
+                (handler, template, params, *mode)
+            }
             Destination::WrongMethod(allowed) => return method_not_allowed(head, allowed),
             Destination::NoRoute => return no_such_route(head),
         };
@@ -142,8 +170,11 @@ impl Endpoint {
             return Rejection { code: Code::Starting, detail: why.into() }.respond(&head.method);
         }
         let mode = path_mode.unwrap_or(self.context.state.default_mode);
-        let request = HttpRequest { context: &self.context, head, caller, permit, mode, template, declared };
-        let mut response = handler(&request, body).await.unwrap_or_else(|rejection| rejection.respond(&head.method));
+        let request =
+            HttpRequest { context: &self.context, head, caller, permit, mode, template, declared };
+        let mut response = handler(&request, body)
+            .await
+            .unwrap_or_else(|rejection| rejection.respond(&head.method));
         if let Some(mode) = path_mode {
             response.headers_mut().insert(MODE, HeaderValue::from_static(mode.as_str()));
         }
@@ -151,17 +182,26 @@ impl Endpoint {
     }
 
     /// Counts the bytes of a long answer until it is sent. Refuses a query if there is no room.
-    fn limit_answer(&self, response: Response<Body>, head: &Parts, caller: &Principal) -> Response<Body> {
+    fn limit_answer(
+        &self,
+        response: Response<Body>,
+        head: &Parts,
+        caller: &Principal,
+    ) -> Response<Body> {
         let len = response.body().size_hint().exact();
         // Public answers share their text, however many callers read it.
-        let Some(len) = len.filter(|len| *len > SHORT_ANSWER_LEN && !auth::is_public(head.uri.path())) else {
+        let Some(len) =
+            len.filter(|len| *len > SHORT_ANSWER_LEN && !auth::is_public(head.uri.path()))
+        else {
             return response;
         };
         let permit = Permit::new(&self.context.limits, caller);
         // A command may have been applied, so the response must not claim that it was not.
         if !permit.take(Resource::AnswerBytes, len as usize) && !is_command(&head.method) {
-            return Rejection::overloaded("callers have yet to read other answers; try again in a moment")
-                .respond(&head.method);
+            return Rejection::overloaded(
+                "callers have yet to read other answers; try again in a moment",
+            )
+            .respond(&head.method);
         }
         permit.attach(response)
     }

@@ -3,82 +3,114 @@
 use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
-    Action, Answer, Code, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, Mode, NodeId,
-    PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, Reply,
+    Action, Answer, Code, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, Mode,
+    NodeId, PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, Reply,
 };
 use utoipa::openapi::schema::Array;
 
 use super::admission::{Permit, Resource};
 use super::openapi::MEMBERSHIP;
 use super::params::{
-    AFTER, ENTRY_OPTIONS, GROUP, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param, TOKEN, WRITE_OPTIONS,
+    AFTER, ENTRY_OPTIONS, GROUP, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param, TOKEN,
+    WRITE_OPTIONS,
 };
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_optional_json};
 use super::response::json;
-use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, JSON, LEASE_REFUSALS, Route, reference, response};
+use super::route::{
+    ENTRY_REFUSALS, FAILURES, HandlerResult, JSON, LEASE_REFUSALS, Route, reference, response,
+};
 use crate::registry::{QueryFailure, QueryOptions};
 use crate::service::Forbidden;
 
 const NODE: Param = Param::query(
     "node",
     Kind::Text,
-    "Only those who joined at this node: an id, or self. Pages may then be short, or empty, before the last one.",
+    "Only those who joined at this node: an id, or self. Pages may then be short, or empty, before \
+     the last one.",
 );
-const ALLOW_UNSURE: Param =
-    Param::query("allow_unsure", Kind::Flag, "`ap`: answer even if this node is unsure, and may lack live members.");
-const UNSURE_DETAIL: &str = "it reaches at most half of the servers, or was cut off, paused or started in the last \
-     10 s; keep your list, and ask again or at another node, or pass allow_unsure=true to get what this node has";
+const ALLOW_UNSURE: Param = Param::query(
+    "allow_unsure",
+    Kind::Flag,
+    "`ap`: answer even if this node is unsure, and may lack live members.",
+);
+const UNSURE_DETAIL: &str = "it reaches at most half of the servers, or was cut off, paused or \
+    started in the last 10 s; keep your list, and ask again or at another node, or pass \
+    allow_unsure=true to get what this node has";
 
 pub fn routes() -> Vec<Route> {
     let targets = Array::new(reference::<PrometheusTargetGroup>());
     vec![
         Route::new(Method::GET, "/groups", |request, _| Box::pin(list(request)))
-            .named("groups", "list_groups", "Lists groups that have members, in byte order, a page at a time.")
+            .named(
+                "groups",
+                "list_groups",
+                "Lists groups that have members, in byte order, a page at a time.",
+            )
             .params(&[PREFIX, LIMIT, AFTER])
             .params(LIST_OPTIONS)
             .answer::<GroupsBody>(200, "One page.")
             .problems(&[FAILURES]),
         Route::new(Method::GET, "/groups/{group}/members", |request, _| Box::pin(members(request)))
-            .named("groups", "list_members", "Lists a group's members in byte order, a page at a time.")
+            .named(
+                "groups",
+                "list_members",
+                "Lists a group's members in byte order, a page at a time.",
+            )
             .description("A group that nobody joined is empty, not missing.")
             .params(&[GROUP, LIMIT, AFTER, NODE])
             .params(ENTRY_OPTIONS)
             .answer::<MembersBody>(200, "One page.")
             .problems(&[FAILURES]),
-        Route::new(Method::GET, "/groups/{group}/members/{member}", |request, _| Box::pin(membership(request)))
-            .named("groups", "membership", "Returns one membership.")
-            .params(&[GROUP, MEMBER, TOKEN.described("412 unless this is the current membership.")])
-            .params(ENTRY_OPTIONS)
-            .entry(200, MEMBERSHIP, "The membership.")
-            .problems(&[FAILURES, ENTRY_REFUSALS]),
-        Route::new(Method::PUT, "/groups/{group}/members/{member}", |request, body| Box::pin(join(request, body)))
-            .named("groups", "join", "Joins a group.")
-            .description("Joining again changes only the meta and the lease, and keeps the token.")
-            .params(&[GROUP, MEMBER])
-            .params(WRITE_OPTIONS)
-            .optional_body::<JoinBody>()
-            .entry(201, MEMBERSHIP, "A new membership.")
-            .entry(200, MEMBERSHIP, "It had joined already.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::Full]]),
-        Route::new(Method::DELETE, "/groups/{group}/members/{member}", |request, body| Box::pin(leave(request, body)))
-            .named("groups", "leave", "Ends a membership.")
-            .description("With a token, ends only that membership. Without a token, ends the current one.")
-            .params(&[GROUP, MEMBER, TOKEN.described("The membership that is to end.")])
-            .params(WRITE_OPTIONS)
-            .answer::<EndedBody>(200, "Ended, now or before.")
-            .command_problems(&[FAILURES, ENTRY_REFUSALS]),
+        Route::new(Method::GET, "/groups/{group}/members/{member}", |request, _| {
+            Box::pin(membership(request))
+        })
+        .named("groups", "membership", "Returns one membership.")
+        .params(&[GROUP, MEMBER, TOKEN.described("412 unless this is the current membership.")])
+        .params(ENTRY_OPTIONS)
+        .entry(200, MEMBERSHIP, "The membership.")
+        .problems(&[FAILURES, ENTRY_REFUSALS]),
+        Route::new(Method::PUT, "/groups/{group}/members/{member}", |request, body| {
+            Box::pin(join(request, body))
+        })
+        .named("groups", "join", "Joins a group.")
+        .description("Joining again changes only the meta and the lease, and keeps the token.")
+        .params(&[GROUP, MEMBER])
+        .params(WRITE_OPTIONS)
+        .optional_body::<JoinBody>()
+        .entry(201, MEMBERSHIP, "A new membership.")
+        .entry(200, MEMBERSHIP, "It had joined already.")
+        .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::Full]]),
+        Route::new(Method::DELETE, "/groups/{group}/members/{member}", |request, body| {
+            Box::pin(leave(request, body))
+        })
+        .named("groups", "leave", "Ends a membership.")
+        .description(
+            "With a token, ends only that membership. Without a token, ends the current one.",
+        )
+        .params(&[GROUP, MEMBER, TOKEN.described("The membership that is to end.")])
+        .params(WRITE_OPTIONS)
+        .answer::<EndedBody>(200, "Ended, now or before.")
+        .command_problems(&[FAILURES, ENTRY_REFUSALS]),
         Route::new(Method::GET, "/groups/{group}/http_sd", |request, _| Box::pin(http_sd(request)))
-            .named("groups", "http_sd", "Lists all members of a group for Prometheus' `http_sd_configs`.")
+            .named(
+                "groups",
+                "http_sd",
+                "Lists all members of a group for Prometheus' `http_sd_configs`.",
+            )
             .description(
-                "Members that are not HOST:PORT are left out. Prometheus keeps its last targets after an error. So in \
-                 `ap` a node that is unsure answers 503 `unsure`, and not with a list that may lack live members.",
+                "Members that are not HOST:PORT are left out. Prometheus keeps its last targets \
+                 after an error. So in `ap` a node that is unsure answers 503 `unsure`, and not \
+                 with a list that may lack live members.",
             )
             .params(&[GROUP])
             .params(ENTRY_OPTIONS)
             .params(&[ALLOW_UNSURE])
             .schema::<PrometheusTargetGroup>()
-            .response(200, response("The members, those with the same meta together.", JSON, targets))
+            .response(
+                200,
+                response("The members, those with the same meta together.", JSON, targets),
+            )
             .problems(&[FAILURES, &[Code::Unsure]]),
     ]
 }
@@ -134,7 +166,9 @@ async fn http_sd(request: &HttpRequest<'_>) -> HandlerResult {
     let result = all_targets(request, request.segment(&GROUP)?, &options).await?;
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
     Ok(request.found(result, |targets, _| match is_unsure && !allow_unsure {
-        true => Rejection { code: Code::Unsure, detail: UNSURE_DETAIL.into() }.respond(&Method::GET),
+        true => {
+            Rejection { code: Code::Unsure, detail: UNSURE_DETAIL.into() }.respond(&Method::GET)
+        }
         false => json(200, targets.json()),
     }))
 }

@@ -17,14 +17,18 @@ use crate::service::WaitingService;
 const MODE: Param = Param::query(
     "mode",
     Kind::Text,
-    "cp: this node has joined, reaches a majority and has applied what was committed. ap: it has its state, and no \
-     majority of its peers refuses it; it may be unsure. Without a mode: both.",
+    "cp: this node has joined, reaches a majority and has applied what was committed. ap: it has \
+     its state, and no majority of its peers refuses it; it may be unsure. Without a mode: both.",
 );
 
 pub fn routes() -> Vec<Route> {
     vec![
         Route::new(Method::GET, "/livez", |request, _| Box::pin(async { ready(request) }))
-            .named("health", "livez", "Reports that the process is alive. Never refused, even under overload.")
+            .named(
+                "health",
+                "livez",
+                "Reports that the process is alive. Never refused, even under overload.",
+            )
             .answer::<ReadyBody>(200, "It lives."),
         Route::new(Method::GET, "/readyz", |request, _| Box::pin(readyz(request)))
             .named(
@@ -32,13 +36,19 @@ pub fn routes() -> Vec<Route> {
                 "readyz",
                 "Reports whether this node serves: both registries, or the one that is asked for.",
             )
-            .description("Before you restart or replace the next machine, wait until this node is ready in both modes.")
+            .description(
+                "Before you restart or replace the next machine, wait until this node is ready in \
+                 both modes.",
+            )
             .params(&[MODE, TIMEOUT])
             .answer::<ReadyBody>(200, "It serves.")
             .problems(&[NODE_FAILURES]),
         Route::new(Method::GET, "/metrics", |request, _| Box::pin(metrics(request)))
             .named("health", "metrics", "Returns this node's metrics in Prometheus' text format.")
-            .description("Any valid credential is enough, because the metrics contain no names, groups or owners.")
+            .description(
+                "Any valid credential is enough, because the metrics contain no names, groups or \
+                 owners.",
+            )
             .response(200, response("The metrics.", "text/plain", text_schema())),
     ]
 }
@@ -66,9 +76,9 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
     match service.ready(mode, deadline).await {
         Ok(()) => ready(request),
         // A refusal is the likely cause of these, and says what to do.
-        Err(reason @ (FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout)) => {
-            service.any_refusal().map_or_else(|| Ok(node_failure(&reason)), not_ready)
-        }
+        Err(
+            reason @ (FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout),
+        ) => service.any_refusal().map_or_else(|| Ok(node_failure(&reason)), not_ready),
         Err(reason) => Ok(node_failure(&reason)),
     }
 }

@@ -3,12 +3,15 @@
 use axum::body::Body;
 use axum::http::{Method, Response};
 use quorate_api::{
-    Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, IdentError, KEEP_ALIVE_LEN_MAX, KeepAliveBody,
-    KeepAliveEachBody, KeepAliveReply, KeptAliveBody, KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody,
-    LeasesBody, Outcome, Query, Refusal, Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
+    Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, IdentError,
+    KEEP_ALIVE_LEN_MAX, KeepAliveBody, KeepAliveEachBody, KeepAliveReply, KeptAliveBody,
+    KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Refusal,
+    Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
 };
 
-use super::params::{AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS};
+use super::params::{
+    AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS,
+};
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json, parse_optional_json};
 use super::response::json;
@@ -21,14 +24,20 @@ const LEASE: Param = Param::path(
     Kind::Ident { len_max: ID_LEN_MAX },
     "The lease's id: 1 to 128 visible ASCII characters, percent-encoded.",
 );
-const CREDENTIAL: Param = Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
-const HELD_TOKEN: Param =
-    TOKEN.described("412 unless the lease still holds this token. The lease is kept alive all the same.");
+const CREDENTIAL: Param =
+    Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
+const HELD_TOKEN: Param = TOKEN.described(
+    "412 unless the lease still holds this token. The lease is kept alive all the same.",
+);
 
 pub fn routes() -> Vec<Route> {
     vec![
         Route::new(Method::GET, "/leases", |request, _| Box::pin(list(request)))
-            .named("leases", "list_leases", "Lists live leases in byte order of their ids, a page at a time.")
+            .named(
+                "leases",
+                "list_leases",
+                "Lists live leases in byte order of their ids, a page at a time.",
+            )
             .description("The list has your own leases, or all for an admin.")
             .params(&[LIMIT, AFTER])
             .params(LIST_OPTIONS)
@@ -41,8 +50,8 @@ pub fn routes() -> Vec<Route> {
                 "Creates a lease: what is bound to it ends with it, unless it is kept alive.",
             )
             .description(
-                "If you choose the id, the call is safe to repeat: an existing lease with the same id, ttl and \
-                 credential is kept alive, and the status is 200.",
+                "If you choose the id, the call is safe to repeat: an existing lease with the same \
+                 id, ttl and credential is kept alive, and the status is 200.",
             )
             .params(WRITE_OPTIONS)
             .body::<CreateLeaseBody>()
@@ -50,7 +59,11 @@ pub fn routes() -> Vec<Route> {
             .answer::<LeaseBody>(200, "The lease already existed, and was kept alive.")
             .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::LeaseTaken, Code::Full]]),
         Route::new(Method::GET, "/leases/{id}", |request, _| Box::pin(status(request)))
-            .named("leases", "lease_status", "Returns a live lease, with a page of its names and members.")
+            .named(
+                "leases",
+                "lease_status",
+                "Returns a live lease, with a page of its names and members.",
+            )
             .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])
             .answer::<LeaseStatusBody>(200, "The lease.")
             .problems(&[FAILURES, LEASE_REFUSALS]),
@@ -67,30 +80,46 @@ pub fn routes() -> Vec<Route> {
         Route::new(Method::DELETE, "/credentials/{credential}/leases", |request, body| {
             Box::pin(revoke_all(request, body))
         })
-        .named("leases", "revoke_leases_of", "Revokes a page of the leases of a credential. For admins. Idempotent.")
+        .named(
+            "leases",
+            "revoke_leases_of",
+            "Revokes a page of the leases of a credential. For admins. Idempotent.",
+        )
         .params(&[CREDENTIAL, AFTER, TIMEOUT])
-        .answer::<RevokedLeasesBody>(200, "The page is revoked. Repeat the request until `next` is null.")
+        .answer::<RevokedLeasesBody>(
+            200,
+            "The page is revoked. Repeat the request until `next` is null.",
+        )
         .command_problems(&[FAILURES]),
-        Route::new(Method::POST, "/leases/{id}/keepalive", |request, body| Box::pin(keep_alive(request, body)))
-            .named("leases", "keep_alive", "Keeps a lease alive for another full ttl. Any node accepts this call.")
-            .description(
-                "An entry can end while its lease lives. To find out, pass its `token`, or compare the `digest` \
-                 with that of your own tokens.",
-            )
-            .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
-            .optional_body::<KeepAliveBody>()
-            .answer::<KeptAliveBody>(200, "The lease lives.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::TokenStale]]),
-        Route::new(Method::POST, "/leases/keepalive", |request, body| Box::pin(keep_alive_each(request, body)))
-            .named(
-                "leases",
-                "keep_alive_each",
-                "Keeps up to 1,000 leases alive independently, and returns one status for each, in order.",
-            )
-            .params(&[TIMEOUT, FORWARD])
-            .body::<KeepAliveEachBody>()
-            .answer::<KeptAliveEachBody>(200, "The result for each lease.")
-            .command_problems(&[FAILURES]),
+        Route::new(Method::POST, "/leases/{id}/keepalive", |request, body| {
+            Box::pin(keep_alive(request, body))
+        })
+        .named(
+            "leases",
+            "keep_alive",
+            "Keeps a lease alive for another full ttl. Any node accepts this call.",
+        )
+        .description(
+            "An entry can end while its lease lives. To find out, pass its `token`, or compare the \
+             `digest` with that of your own tokens.",
+        )
+        .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
+        .optional_body::<KeepAliveBody>()
+        .answer::<KeptAliveBody>(200, "The lease lives.")
+        .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::TokenStale]]),
+        Route::new(Method::POST, "/leases/keepalive", |request, body| {
+            Box::pin(keep_alive_each(request, body))
+        })
+        .named(
+            "leases",
+            "keep_alive_each",
+            "Keeps up to 1,000 leases alive independently, and returns one status for each, in \
+             order.",
+        )
+        .params(&[TIMEOUT, FORWARD])
+        .body::<KeepAliveEachBody>()
+        .answer::<KeptAliveEachBody>(200, "The result for each lease.")
+        .command_problems(&[FAILURES]),
     ]
 }
 
@@ -103,14 +132,20 @@ async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, _, sent) = request.read_command(body).await?;
     let CreateLeaseBody { ttl_ms, lease } = parse_json(&sent)?;
     check_ttl(ttl_ms)?;
-    let action = Action::CreateLease { lease: lease.map(|id| id.parse()).transpose()?, ttl_ms, credential: None };
+    let action = Action::CreateLease {
+        lease: lease.map(|id| id.parse()).transpose()?,
+        ttl_ms,
+        credential: None,
+    };
     let retry_is_safe = action.retry_is_safe();
     match request.service().execute(request.caller, request.mode, action, options).await? {
         // Only a keep-alive reports how long an older lease still lives.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
             let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
-            renew_one(request, keep, options, |kept| json(200, lease::created(&lease, ttl_ms, kept.expires_in_ms)))
-                .await
+            renew_one(request, keep, options, |kept| {
+                json(200, lease::created(&lease, ttl_ms, kept.expires_in_ms))
+            })
+            .await
         }
         result => Ok(request.outcome(result, retry_is_safe)),
     }
@@ -118,27 +153,38 @@ async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
 
 pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), Rejection> {
     if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
-        return Err(Rejection::malformed(format!("ttl_ms has to be from {TTL_MS_MIN} to {TTL_MS_MAX}")));
+        return Err(Rejection::malformed(format!(
+            "ttl_ms has to be from {TTL_MS_MIN} to {TTL_MS_MAX}"
+        )));
     }
     Ok(())
 }
 
 async fn status(request: &HttpRequest<'_>) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    request.query(Query::Lease { lease: request.segment(&LEASE)?, page: params.page()? }, &options).await
+    request
+        .query(Query::Lease { lease: request.segment(&LEASE)?, page: params.page()? }, &options)
+        .await
 }
 
 async fn revoke(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, ..) = request.read_command(body).await?;
-    request.execute(Action::RevokeLease { lease: request.segment(&LEASE)?, by: None }, options).await
+    request
+        .execute(Action::RevokeLease { lease: request.segment(&LEASE)?, by: None }, options)
+        .await
 }
 
 async fn revoke_all(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, mut params, _) = request.read_command(body).await?;
     let credential = request.segment(&CREDENTIAL)?;
     let after = params.take(&AFTER).map(String::from);
-    let revoking =
-        request.service().revoke_leases_of(request.caller, request.mode, credential, after, options.deadline);
+    let revoking = request.service().revoke_leases_of(
+        request.caller,
+        request.mode,
+        credential,
+        after,
+        options.deadline,
+    );
     Ok(request.respond(revoking.await?, true, |revoked, _| json(200, write::bytes(64, revoked))))
 }
 
@@ -151,7 +197,9 @@ async fn keep_alive(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
     let leases = vec![request.segment(&LEASE)?];
     let seen = parse_list("seen", &seen, str::parse)?;
     renew_one(request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
-        match required.is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token)) {
+        match required
+            .is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
+        {
             // Without an outcome: the keep-alive itself was applied.
             true => request.refused(&Refusal::TokenStale { current: None }, None),
             false => json(200, lease::kept_alive(kept)),
@@ -167,10 +215,15 @@ async fn keep_alive_each(request: &HttpRequest<'_>, body: &mut Body) -> HandlerR
         return Err(Rejection::malformed("leases has to hold at least one id"));
     }
     let leases = parse_list("leases", &leases, str::parse::<LeaseId>)?;
-    let keep =
-        KeepAlive { leases: leases.clone(), seen: parse_list("seen", &seen, str::parse)?, ..KeepAlive::default() };
+    let keep = KeepAlive {
+        leases: leases.clone(),
+        seen: parse_list("seen", &seen, str::parse)?,
+        ..KeepAlive::default()
+    };
     let result = request.service().keep_alive(request.caller, request.mode, keep, options).await?;
-    Ok(request.respond(result, true, |results, _| json(200, lease::kept_alive_each(request.mode, &leases, results))))
+    Ok(request.respond(result, true, |results, _| {
+        json(200, lease::kept_alive_each(request.mode, &leases, results))
+    }))
 }
 
 /// Parses a list in the body of a keep-alive.
@@ -180,7 +233,9 @@ fn parse_list<T>(
     parse: impl Fn(&str) -> Result<T, IdentError>,
 ) -> Result<Vec<T>, Rejection> {
     if texts.len() > KEEP_ALIVE_LEN_MAX {
-        return Err(Rejection::malformed(format!("{field} may hold {KEEP_ALIVE_LEN_MAX} items at most")));
+        return Err(Rejection::malformed(format!(
+            "{field} may hold {KEEP_ALIVE_LEN_MAX} items at most"
+        )));
     }
     Ok(texts.iter().map(|text| parse(text)).collect::<Result<_, _>>()?)
 }

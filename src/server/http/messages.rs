@@ -5,8 +5,8 @@ use axum::http::Method;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
-    Certainty, Code, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody, Recipient, Refusal,
-    SentBody, portable_json, sse, write,
+    Certainty, Code, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody,
+    Recipient, Refusal, SentBody, portable_json, sse, write,
 };
 use serde_json::value::RawValue;
 
@@ -19,35 +19,45 @@ use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
 use crate::messages::{Delivery, InboxReader};
 
-const OWNER: Param =
-    Param::path("owner", IDENT, "The owner or member: 1 to 512 bytes without control characters, percent-encoded.");
-const DELIVERY: &str = "It is delivered at most once, to the inboxes that are currently open on any node.";
+const OWNER: Param = Param::path(
+    "owner",
+    IDENT,
+    "The owner or member: 1 to 512 bytes without control characters, percent-encoded.",
+);
+const DELIVERY: &str =
+    "It is delivered at most once, to the inboxes that are currently open on any node.";
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::new(Method::POST, "/names/{name}/messages", |request, body| Box::pin(send(request, body)))
-            .named("messages", "send", "Sends a message to the owner of the name.")
-            .description(DELIVERY)
-            .params(&[NAME, TIMEOUT, FORWARD])
-            .body::<MessageBody>()
-            .answer::<SentBody>(200, "Sent; perhaps nobody was reading.")
-            .command_problems(&[FAILURES, &[Code::NotFound]]),
-        Route::new(Method::POST, "/groups/{group}/messages", |request, body| Box::pin(publish(request, body)))
-            .named("messages", "publish", "Sends a message to every member of the group.")
-            .description(DELIVERY)
-            .params(&[GROUP, TIMEOUT, FORWARD])
-            .body::<MessageBody>()
-            .answer::<SentBody>(200, "Published; perhaps nobody was reading.")
-            .command_problems(&[FAILURES]),
+        Route::new(Method::POST, "/names/{name}/messages", |request, body| {
+            Box::pin(send(request, body))
+        })
+        .named("messages", "send", "Sends a message to the owner of the name.")
+        .description(DELIVERY)
+        .params(&[NAME, TIMEOUT, FORWARD])
+        .body::<MessageBody>()
+        .answer::<SentBody>(200, "Sent; perhaps nobody was reading.")
+        .command_problems(&[FAILURES, &[Code::NotFound]]),
+        Route::new(Method::POST, "/groups/{group}/messages", |request, body| {
+            Box::pin(publish(request, body))
+        })
+        .named("messages", "publish", "Sends a message to every member of the group.")
+        .description(DELIVERY)
+        .params(&[GROUP, TIMEOUT, FORWARD])
+        .body::<MessageBody>()
+        .answer::<SentBody>(200, "Published; perhaps nobody was reading.")
+        .command_problems(&[FAILURES]),
         Route::new(Method::GET, "/inbox/{owner}", |request, _| Box::pin(inbox(request)))
             .named("messages", "inbox", "Opens an inbox.")
             .description(
-                "A stream of what is sent, from now on, to names that this owner holds and to groups that it has \
-                 joined. Every open inbox of an owner gets every message. A reader that is too slow loses messages, \
-                 and gets a `gap` event in their place.",
+                "A stream of what is sent, from now on, to names that this owner holds and to \
+                 groups that it has joined. Every open inbox of an owner gets every message. A \
+                 reader that is too slow loses messages, and gets a `gap` event in their place.",
             )
             .params(&[OWNER, TIMEOUT])
-            .events::<InboxEventSchema>("The stream: events `message` (InboxMessageBody) and `gap` (GapBody)."),
+            .events::<InboxEventSchema>(
+                "The stream: events `message` (InboxMessageBody) and `gap` (GapBody).",
+            ),
     ]
 }
 
@@ -70,8 +80,11 @@ async fn send_to(
     if message.get().len() > MESSAGE_LEN_MAX {
         return Err(Rejection::too_large("a message may have 64 KiB at most"));
     }
-    let text = portable_json("a message", message.get()).map_err(|why| Rejection::wrong_shape(why.to_string()))?.into();
-    let result = request.service().send(request.caller, request.mode, to, text, options.deadline).await?;
+    let text = portable_json("a message", message.get())
+        .map_err(|why| Rejection::wrong_shape(why.to_string()))?
+        .into();
+    let result =
+        request.service().send(request.caller, request.mode, to, text, options.deadline).await?;
     Ok(request.respond(result, false, |receivers, _| match receivers {
         Some(receivers) => json(200, write::bytes(32, &SentBody { receivers: *receivers })),
         None => request.refused(&Refusal::NotFound, Some(Certainty::NotApplied)),
@@ -102,6 +115,7 @@ pub fn message_body(message: &InboxMessage) -> InboxMessageBody<'_> {
         Recipient::Name(name) => (Some(name.as_str().into()), None),
         Recipient::Group(group) => (None, Some(group.as_str().into())),
     };
-    let text: &RawValue = serde_json::from_str(&message.text).expect("the text was parsed when it was sent");
+    let text: &RawValue =
+        serde_json::from_str(&message.text).expect("the text was parsed when it was sent");
     InboxMessageBody { name, group, token: message.token.to_string(), message: text }
 }

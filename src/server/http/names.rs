@@ -3,29 +3,36 @@
 use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
-    Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition, NameSelection,
-    NamesBody, Query, RegisterBody, write,
+    Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition,
+    NameSelection, NamesBody, Query, RegisterBody, write,
 };
 
 use super::openapi::NAME_ENTRY;
 use super::params::{
-    self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params, TOKEN, WRITE_OPTIONS,
+    self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params, TOKEN,
+    WRITE_OPTIONS,
 };
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
 use super::response::json;
 use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, LEASE_REFUSALS, Route};
 
-const TAKEOVER: Param = Param::query("takeover", Kind::Flag, "Take the name away from its present owner.");
-const IF_TOKEN: Param =
-    TOKEN.described("Only if this is still the current token; with another owner or lease, the name is handed over.");
-const IF_MATCH: Param =
-    Param::header("if-match", "\"REVISION\": only if the entry is unchanged; *: only if there is one.");
+const TAKEOVER: Param =
+    Param::query("takeover", Kind::Flag, "Take the name away from its present owner.");
+const IF_TOKEN: Param = TOKEN.described(
+    "Only if this is still the current token; with another owner or lease, the name is handed \
+     over.",
+);
+const IF_MATCH: Param = Param::header(
+    "if-match",
+    "\"REVISION\": only if the entry is unchanged; *: only if there is one.",
+);
 const IF_NONE_MATCH: Param = Param::header("if-none-match", "*: only if there is no entry.");
 const ONE_NAME: Param = Param::query("name", Kind::Text, "Only this name. Not with prefix.");
 const SINCE: Param = Param::query("since", Kind::Text, "The `position` of an earlier check.");
 /// The refusals of a registration whose condition does not hold.
-const CONDITION_REFUSALS: &[Code] = &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
+const CONDITION_REFUSALS: &[Code] =
+    &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -44,9 +51,10 @@ pub fn routes() -> Vec<Route> {
         Route::new(Method::PUT, "/names/{name}", |request, body| Box::pin(register(request, body)))
             .named("names", "register", "Registers a name.")
             .description(
-                "Only registers a free name, unless a condition is given. Conditions cannot be combined. If the same \
-                 owner and lease already hold the name, only its meta changes, and the token stays the same. \
-                 With `ttl_ms` every request has a new lease, so a repeated request finds the name taken.",
+                "Only registers a free name, unless a condition is given. Conditions cannot be \
+                 combined. If the same owner and lease already hold the name, only its meta \
+                 changes, and the token stays the same. With `ttl_ms` every request has a new \
+                 lease, so a repeated request finds the name taken.",
             )
             .params(&[NAME, TAKEOVER, IF_TOKEN])
             .params(WRITE_OPTIONS)
@@ -55,18 +63,24 @@ pub fn routes() -> Vec<Route> {
             .entry(201, NAME_ENTRY, "A new grant.")
             .entry(200, NAME_ENTRY, "The same owner and lease held it already.")
             .command_problems(&[FAILURES, LEASE_REFUSALS, CONDITION_REFUSALS, &[Code::Full]]),
-        Route::new(Method::DELETE, "/names/{name}", |request, body| Box::pin(unregister(request, body)))
-            .named("names", "unregister", "Ends a registration.")
-            .description("With a token, ends only that grant. Without a token, ends the current one.")
-            .params(&[NAME, TOKEN.described("The grant that is to end.")])
-            .params(WRITE_OPTIONS)
-            .answer::<EndedBody>(200, "Ended, now or before.")
-            .command_problems(&[FAILURES, ENTRY_REFUSALS]),
+        Route::new(Method::DELETE, "/names/{name}", |request, body| {
+            Box::pin(unregister(request, body))
+        })
+        .named("names", "unregister", "Ends a registration.")
+        .description("With a token, ends only that grant. Without a token, ends the current one.")
+        .params(&[NAME, TOKEN.described("The grant that is to end.")])
+        .params(WRITE_OPTIONS)
+        .answer::<EndedBody>(200, "Ended, now or before.")
+        .command_problems(&[FAILURES, ENTRY_REFUSALS]),
         Route::new(Method::GET, "/changed", |request, _| Box::pin(changed(request)))
-            .named("names", "check_changed", "Checks whether names have changed, without reading them.")
+            .named(
+                "names",
+                "check_changed",
+                "Checks whether names have changed, without reading them.",
+            )
             .description(
-                "The check has the consistency of a read. `changed` is also true if the server cannot know: without \
-                 `since`, or if its history lacks that position.",
+                "The check has the consistency of a read. `changed` is also true if the server \
+                 cannot know: without `since`, or if its history lacks that position.",
             )
             .params(&[ONE_NAME, PREFIX, SINCE])
             .params(LIST_OPTIONS)
@@ -78,13 +92,18 @@ pub fn routes() -> Vec<Route> {
 async fn changed(request: &HttpRequest<'_>) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let names = match (params.parsed(&ONE_NAME, str::parse)?, params.take(&PREFIX)) {
-        (Some(_), Some(_)) => return Err(Rejection::malformed("name and prefix exclude one another")),
+        (Some(_), Some(_)) => {
+            return Err(Rejection::malformed("name and prefix exclude one another"));
+        }
         (Some(name), None) => NameSelection::One(name),
         (None, prefix) => NameSelection::Prefix(prefix.unwrap_or_default().into_owned()),
     };
     let since = params.position(&SINCE)?;
 
-    let result = request.service().changed(request.caller, request.mode, &names, since.as_ref(), &options).await?;
+    let result = request
+        .service()
+        .changed(request.caller, request.mode, &names, since.as_ref(), &options)
+        .await?;
     Ok(request.found(result, |body, _| json(200, write::bytes(128, body))))
 }
 
@@ -95,7 +114,9 @@ async fn list(request: &HttpRequest<'_>) -> HandlerResult {
 
 async fn whereis(request: &HttpRequest<'_>) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    request.query(Query::Whereis { name: request.segment(&NAME)?, token: params.token()? }, &options).await
+    request
+        .query(Query::Whereis { name: request.segment(&NAME)?, token: params.token()? }, &options)
+        .await
 }
 
 async fn register(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
@@ -109,7 +130,12 @@ async fn register(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
 
 async fn unregister(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, mut params, _) = request.read_command(body).await?;
-    request.execute(Action::Unregister { name: request.segment(&NAME)?, token: params.token()? }, options).await
+    request
+        .execute(
+            Action::Unregister { name: request.segment(&NAME)?, token: params.token()? },
+            options,
+        )
+        .await
 }
 
 /// Reads the condition of a registration. Errors name the parameters and headers as HTTP has them.
@@ -119,10 +145,17 @@ fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Re
     let tag = request.header(&IF_MATCH)?;
     let token = token.as_deref();
     let if_match = tag.map(parse_entity_tag).transpose()?;
-    let fields = ConditionFields { takeover, token, if_match, if_none_match: request.header(&IF_NONE_MATCH)? };
+    let fields = ConditionFields {
+        takeover,
+        token,
+        if_match,
+        if_none_match: request.header(&IF_NONE_MATCH)?,
+    };
     fields.parse(request.mode).map_err(|error| match error {
         InvalidCondition::Token(why) => params::invalid(&IF_TOKEN, token.unwrap_or_default(), why),
-        InvalidCondition::IfMatch(why) => Rejection::malformed(format!("If-Match: {}: {why}", tag.unwrap_or_default())),
+        InvalidCondition::IfMatch(why) => {
+            Rejection::malformed(format!("If-Match: {}: {why}", tag.unwrap_or_default()))
+        }
         InvalidCondition::IfNoneMatch => Rejection::malformed("If-None-Match takes * alone"),
         InvalidCondition::Several => {
             Rejection::malformed("takeover, token, If-Match and If-None-Match exclude one another")
@@ -134,6 +167,8 @@ fn parse_entity_tag(tag: &str) -> Result<IfMatch<'_>, Rejection> {
     match tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         None if tag == "*" => Ok(IfMatch::Any),
         Some(revision) if !revision.contains('"') => Ok(IfMatch::Revision(revision)),
-        _ => Err(Rejection::malformed("If-Match takes * or one strong ETag: a revision in double quotes")),
+        _ => Err(Rejection::malformed(
+            "If-Match takes * or one strong ETag: a revision in double quotes",
+        )),
     }
 }

@@ -8,8 +8,8 @@ use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use axum::http::{Method, Response};
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
-    Certainty, Code, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody, UpgradeBody, header,
-    write,
+    Certainty, Code, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody,
+    UpgradeBody, header, write,
 };
 use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
@@ -30,43 +30,80 @@ const NODE_REFUSALS: &[Code] = &[Code::NodeUnknown, Code::NodeRemoved];
 
 pub fn routes() -> Vec<Route> {
     let bytes = text_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)));
-    let file = response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
+    let file =
+        response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
     vec![
-        Route::new(Method::POST, "/v1/cluster/upgrade", |request, body| Box::pin(upgrade(request, body)))
-            .named(
-                "cluster",
-                "upgrade",
-                "Raises the cluster version to the highest that all members speak. Safe to repeat.",
-            )
-            .description("There is no way back: a release that does not speak this version no longer starts.")
-            .params(&[TIMEOUT])
-            .reads_body()
-            .answer::<UpgradeBody>(200, "The cluster version now.")
-            .command_problems(&[NODE_FAILURES, &[Code::ChangeUnderWay, Code::NotLeader, Code::NodeUnfit]]),
-        Route::new(Method::POST, "/v1/cluster/nodes/{id}/promote", |request, body| Box::pin(promote(request, body)))
-            .named("cluster", "promote_node", "Gives a learner a vote, once it has caught up. Safe to repeat.")
-            .params(&[NODE, TIMEOUT])
-            .reads_body()
-            .answer::<MemberBody>(200, "It votes.")
-            .command_problems(&[NODE_FAILURES, CHANGE_REFUSALS, NODE_REFUSALS, &[Code::NodeBehind, Code::NodeUnfit]]),
-        Route::new(Method::DELETE, "/v1/cluster/nodes/{id}", |request, body| Box::pin(remove(request, body)))
-            .named("cluster", "remove_node", "Removes a node for good: its id never returns. Safe to repeat.")
-            .description(
-                "A leader hands over its leadership first. Refused if too few of the remaining voters are reachable.",
-            )
-            .params(&[NODE, TIMEOUT])
-            .answer::<RemovedBody>(200, "It is removed.")
-            .command_problems(&[NODE_FAILURES, CHANGE_REFUSALS, NODE_REFUSALS, &[Code::CannotLead]]),
-        Route::new(Method::POST, "/v1/cluster/transfer-leader", |request, body| Box::pin(transfer(request, body)))
-            .named(
-                "cluster",
-                "transfer_leader",
-                "Makes a voter the leader: the given one, or else the one that is best prepared.",
-            )
-            .params(&[TIMEOUT])
-            .optional_body::<TransferBody>()
-            .answer::<LeaderBody>(200, "Who leads now.")
-            .command_problems(&[NODE_FAILURES, NODE_REFUSALS, &[Code::ChangeUnderWay, Code::CannotLead]]),
+        Route::new(Method::POST, "/v1/cluster/upgrade", |request, body| {
+            Box::pin(upgrade(request, body))
+        })
+        .named(
+            "cluster",
+            "upgrade",
+            "Raises the cluster version to the highest that all members speak. Safe to repeat.",
+        )
+        .description(
+            "There is no way back: a release that does not speak this version no longer starts.",
+        )
+        .params(&[TIMEOUT])
+        .reads_body()
+        .answer::<UpgradeBody>(200, "The cluster version now.")
+        .command_problems(&[
+            NODE_FAILURES,
+            &[Code::ChangeUnderWay, Code::NotLeader, Code::NodeUnfit],
+        ]),
+        Route::new(Method::POST, "/v1/cluster/nodes/{id}/promote", |request, body| {
+            Box::pin(promote(request, body))
+        })
+        .named(
+            "cluster",
+            "promote_node",
+            "Gives a learner a vote, once it has caught up. Safe to repeat.",
+        )
+        .params(&[NODE, TIMEOUT])
+        .reads_body()
+        .answer::<MemberBody>(200, "It votes.")
+        .command_problems(&[
+            NODE_FAILURES,
+            CHANGE_REFUSALS,
+            NODE_REFUSALS,
+            &[Code::NodeBehind, Code::NodeUnfit],
+        ]),
+        Route::new(Method::DELETE, "/v1/cluster/nodes/{id}", |request, body| {
+            Box::pin(remove(request, body))
+        })
+        .named(
+            "cluster",
+            "remove_node",
+            "Removes a node for good: its id never returns. Safe to repeat.",
+        )
+        .description(
+            "A leader hands over its leadership first. Refused if too few of the remaining voters \
+             are reachable.",
+        )
+        .params(&[NODE, TIMEOUT])
+        .answer::<RemovedBody>(200, "It is removed.")
+        .command_problems(&[
+            NODE_FAILURES,
+            CHANGE_REFUSALS,
+            NODE_REFUSALS,
+            &[Code::CannotLead],
+        ]),
+        Route::new(Method::POST, "/v1/cluster/transfer-leader", |request, body| {
+            Box::pin(transfer(request, body))
+        })
+        .named(
+            "cluster",
+            "transfer_leader",
+            "Makes a voter the leader: the given one, or else the one that is best prepared.",
+        )
+        .params(&[TIMEOUT])
+        .optional_body::<TransferBody>()
+        .answer::<LeaderBody>(200, "Who leads now.")
+        .command_problems(&[
+            NODE_FAILURES,
+            NODE_REFUSALS,
+            &[Code::ChangeUnderWay, Code::CannotLead],
+        ]),
         Route::new(Method::POST, "/v1/cluster/snapshot", |request, _| Box::pin(snapshot(request)))
             .named(
                 "cluster",
@@ -80,7 +117,8 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "cluster",
                 "backup",
-                "Returns the whole `cp` table at one revision, no older than this call, for `quorate restore`.",
+                "Returns the whole `cp` table at one revision, no older than this call, for \
+                 `quorate restore`.",
             )
             .params(&[TIMEOUT])
             .response(200, file.header("Quorate-Revision", text_header("The table's revision.")))
@@ -110,7 +148,9 @@ async fn transfer(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
 
 async fn snapshot(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(match request.service().take_snapshot(request.caller, request.deadline()?).await? {
-        Ok(index) => json(200, write::bytes(64, &SnapshotBody { node: request.context.state.node, index })),
+        Ok(index) => {
+            json(200, write::bytes(64, &SnapshotBody { node: request.context.state.node, index }))
+        }
         // The snapshot may still be written, which does no harm.
         Err(reason) => request.failure(&reason, Some(Certainty::Unknown), true),
     })
@@ -120,7 +160,8 @@ async fn backup(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(match request.service().backup(request.caller, request.deadline()?).await? {
         Ok(Backup { revision, len, mut pieces }) => {
             let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
-            let mut response = request.stream(BINARY, Body::from_stream(pieces), request.stream_handle());
+            let mut response =
+                request.stream(BINARY, Body::from_stream(pieces), request.stream_handle());
             let headers = response.headers_mut();
             headers.insert(CONTENT_LENGTH, HeaderValue::from(len));
             headers.insert(HeaderName::from_static(header::REVISION), HeaderValue::from(revision));
@@ -142,20 +183,22 @@ async fn change(
         Method::DELETE => Bytes::new(),
         _ => request.read_body(body, deadline).await?,
     };
-    let (reason, certainty) = match request.service().change_membership(request.caller, read(&sent)?, deadline).await? {
-        Ok(Ok(outcome)) => return Ok(answer(outcome)),
-        Ok(Err(refusal)) => return Err(refused(&refusal)),
-        Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
-        Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
-    };
+    let (reason, certainty) =
+        match request.service().change_membership(request.caller, read(&sent)?, deadline).await? {
+            Ok(Ok(outcome)) => return Ok(answer(outcome)),
+            Ok(Err(refusal)) => return Err(refused(&refusal)),
+            Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
+            Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
+        };
     Ok(request.failure(&reason, Some(certainty), true))
 }
 
 fn answer(outcome: MembershipOutcome) -> Response<Body> {
     match outcome {
-        MembershipOutcome::Member { node, peer, role, .. } => {
-            json(200, write::bytes(64, &MemberBody { id: node, peer, role: role.as_str().to_owned() }))
-        }
+        MembershipOutcome::Member { node, peer, role, .. } => json(
+            200,
+            write::bytes(64, &MemberBody { id: node, peer, role: role.as_str().to_owned() }),
+        ),
         MembershipOutcome::Version { version, now } => {
             json(200, write::bytes(64, &UpgradeBody { cluster_version: version, raised: now }))
         }
@@ -163,30 +206,41 @@ fn answer(outcome: MembershipOutcome) -> Response<Body> {
             let removed = if now { "now" } else { "before" }.to_owned();
             json(200, write::bytes(64, &RemovedBody { id: node, removed }))
         }
-        MembershipOutcome::Leads { node } => json(200, write::bytes(64, &LeaderBody { leader: node })),
+        MembershipOutcome::Leads { node } => {
+            json(200, write::bytes(64, &LeaderBody { leader: node }))
+        }
     }
 }
 
 fn refused(refusal: &ChangeRefusal) -> Rejection {
     let (code, detail): (_, Cow<'static, str>) = match refusal {
-        ChangeRefusal::Unknown { node } => (Code::NodeUnknown, format!("there is no node {node}").into()),
-        ChangeRefusal::Removed { node } => (Code::NodeRemoved, format!("node {node} was removed").into()),
-        ChangeRefusal::Unfit { why } => (Code::NodeUnfit, why.clone().into()),
-        ChangeRefusal::Behind { node, entries } => {
-            (Code::NodeBehind, format!("node {node} lacks {entries} entries of the log, or is out of reach").into())
+        ChangeRefusal::Unknown { node } => {
+            (Code::NodeUnknown, format!("there is no node {node}").into())
         }
+        ChangeRefusal::Removed { node } => {
+            (Code::NodeRemoved, format!("node {node} was removed").into())
+        }
+        ChangeRefusal::Unfit { why } => (Code::NodeUnfit, why.clone().into()),
+        ChangeRefusal::Behind { node, entries } => (
+            Code::NodeBehind,
+            format!("node {node} lacks {entries} entries of the log, or is out of reach").into(),
+        ),
         ChangeRefusal::QuorumAtRisk { voters, in_reach } => {
             let detail = format!(
-                "of {voters} voters only {in_reach} would be in reach, which is no majority: bring nodes back, or remove those that \
-                 are gone, first"
+                "of {voters} voters only {in_reach} would be in reach, which is no majority: bring \
+                 nodes back, or remove those that are gone, first"
             );
             (Code::QuorumAtRisk, detail.into())
         }
         ChangeRefusal::CannotLead { node: Some(node) } => {
             (Code::CannotLead, format!("node {node} is no voter, out of reach, or behind").into())
         }
-        ChangeRefusal::CannotLead { node: None } => (Code::CannotLead, "there is no other voter to take over".into()),
-        ChangeRefusal::UnderWay => (Code::ChangeUnderWay, "nothing was begun; try again in a moment".into()),
+        ChangeRefusal::CannotLead { node: None } => {
+            (Code::CannotLead, "there is no other voter to take over".into())
+        }
+        ChangeRefusal::UnderWay => {
+            (Code::ChangeUnderWay, "nothing was begun; try again in a moment".into())
+        }
     };
     Rejection { code, detail }
 }
@@ -199,5 +253,9 @@ fn path_id(request: &HttpRequest) -> Result<NodeId, Rejection> {
 }
 
 fn check_id(id: u64) -> Result<NodeId, Rejection> {
-    if id == 0 { Err(Rejection::malformed("a node's id is a whole number from 1 on")) } else { Ok(id) }
+    if id == 0 {
+        Err(Rejection::malformed("a node's id is a whole number from 1 on"))
+    } else {
+        Ok(id)
+    }
 }

@@ -6,13 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::body::Bytes;
 use axum::http::Method;
 use quorate_api::{
-    Certainty, ChangesBody, Code, EntryBody, GapBody, InboxMessageBody, MembersBody, NamesBody, PositionBody,
-    ProblemBody, REDIRECT_STATUS, StateBody,
+    Certainty, ChangesBody, Code, EntryBody, GapBody, InboxMessageBody, MembersBody, NamesBody,
+    PositionBody, ProblemBody, REDIRECT_STATUS, StateBody,
 };
 use serde_json::{Value, json};
 use utoipa::openapi::extensions::Extensions;
 use utoipa::openapi::path::{HttpMethod, Operation, Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::schema::{Array, KnownFormat, ObjectBuilder, OneOfBuilder, Schema, SchemaFormat, Type};
+use utoipa::openapi::schema::{
+    Array, KnownFormat, ObjectBuilder, OneOfBuilder, Schema, SchemaFormat, Type,
+};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{Components, InfoBuilder, OpenApiBuilder, Paths, Ref, RefOr, Required};
 use utoipa::{PartialSchema, ToSchema};
@@ -21,7 +23,9 @@ use super::auth::is_public;
 use super::params::{Kind, Param, Place};
 use super::request::HttpRequest;
 use super::response::typed;
-use super::route::{HandlerResult, JSON, Route, Schemas, add_schema, reference, response, text_header, text_schema};
+use super::route::{
+    HandlerResult, JSON, Route, Schemas, add_schema, reference, response, text_header, text_schema,
+};
 
 /// The schemas of the two kinds of [`EntryBody`].
 pub const NAME_ENTRY: &str = "NameEntry";
@@ -53,8 +57,16 @@ pub(super) fn describe(of_modes: &[Route], of_node: &[Route]) -> Bytes {
     let mut ids = BTreeSet::new();
     for (routes, has_mode) in [(of_modes, true), (of_node, false)] {
         for route in routes {
-            assert!(ids.insert(&route.operation.operation_id), "{} has an id of its own", route.path);
-            let path = if has_mode { format!("/v1/{{mode}}{}", route.path) } else { route.path.to_owned() };
+            assert!(
+                ids.insert(&route.operation.operation_id),
+                "{} has an id of its own",
+                route.path
+            );
+            let path = if has_mode {
+                format!("/v1/{{mode}}{}", route.path)
+            } else {
+                route.path.to_owned()
+            };
             paths.add_path_operation(path, vec![method(&route.method)], operation(route, has_mode));
             schemas.extend(route.schemas.iter().cloned());
         }
@@ -64,17 +76,24 @@ pub(super) fn describe(of_modes: &[Route], of_node: &[Route]) -> Bytes {
     components.schemas.extend(schemas);
     split_entries(&mut components.schemas);
     components.add_security_scheme(BEARER, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    let info = InfoBuilder::new().title("Quorate").version(env!("CARGO_PKG_VERSION")).description(Some(
-        "A replicated registry of names and groups in two modes: gossip (ap) and Raft (cp). \
-         The paths under /v1/{mode} answer without the mode too, for the server's default one. \
-         Every answer of 400 and above is application/problem+json. \
-         Any request may carry the header Quorate-Cluster-Id; a server of another cluster rejects it with 421. \
-         A server that was started with --credentials requires a bearer token.",
+    let info = InfoBuilder::new().title("Quorate").version(env!("CARGO_PKG_VERSION"));
+    let info = info.description(Some(
+        "A replicated registry of names and groups in two modes: gossip (ap) and Raft (cp). The \
+         paths under /v1/{mode} answer without the mode too, for the server's default one. Every \
+         answer of 400 and above is application/problem+json. Any request may carry the header \
+         Quorate-Cluster-Id; a server of another cluster rejects it with 421. A server that was \
+         started with --credentials requires a bearer token.",
     ));
     // The empty requirement is for servers without credentials.
     let security = [SecurityRequirement::new(BEARER, [""; 0]), SecurityRequirement::default()];
-    let document = OpenApiBuilder::new().info(info).paths(paths).components(Some(components)).security(Some(security));
-    Bytes::from(document.build().to_pretty_json().expect("the description is made of plain data") + "\n")
+    let document = OpenApiBuilder::new()
+        .info(info)
+        .paths(paths)
+        .components(Some(components))
+        .security(Some(security));
+    Bytes::from(
+        document.build().to_pretty_json().expect("the description is made of plain data") + "\n",
+    )
 }
 
 fn method(method: &Method) -> HttpMethod {
@@ -91,13 +110,16 @@ fn method(method: &Method) -> HttpMethod {
 fn operation(route: &Route, has_mode: bool) -> Operation {
     let mut operation = route.operation.clone();
     let params = has_mode.then_some(&MODE).into_iter().chain(&route.params);
-    operation.parameters =
-        Some(params.map(|param| RefOr::T(parameter(param))).collect::<Vec<_>>()).filter(|all| !all.is_empty());
+    operation.parameters = Some(params.map(|param| RefOr::T(parameter(param))).collect::<Vec<_>>())
+        .filter(|all| !all.is_empty());
     operation.security = is_public(route.path).then(Vec::new);
     // There are only two modes.
     let other_mode: &[Code] = if has_mode { &[Code::NoSuchRoute] } else { &[] };
-    for (status, text) in by_status(&[ADMISSION, other_mode, &route.problems].concat(), route.may_be_unknown) {
-        let problem = response(&text.join(" "), "application/problem+json", reference::<ProblemBody>());
+    for (status, text) in
+        by_status(&[ADMISSION, other_mode, &route.problems].concat(), route.may_be_unknown)
+    {
+        let problem =
+            response(&text.join(" "), "application/problem+json", reference::<ProblemBody>());
         operation.responses.responses.insert(status.to_string(), problem.build().into());
     }
     for (status, response) in &mut operation.responses.responses {
@@ -114,15 +136,17 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
             (
                 is_reply,
                 "Quorate-Sure",
-                "`ap`: `false` if the answer may lack live entries: the node reaches at most half of the servers, or \
-                 was cut off, paused or started in the last 10 s. Refusals have this header, too.",
+                "`ap`: `false` if the answer may lack live entries: the node reaches at most half \
+                 of the servers, or was cut off, paused or started in the last 10 s. Refusals have \
+                 this header, too.",
             ),
             (is_reply, "Quorate-Acks", "With `w`: how many nodes have it, of how many: `1/2`."),
             (
                 is_reply,
                 "Quorate-Staleness-Ms",
-                "`ap`: milliseconds since this node heard from all peers. `stale`: since it had everything that was \
-                 committed, or 2147483647 if it has not caught up since its start.",
+                "`ap`: milliseconds since this node heard from all peers. `stale`: since it had \
+                 everything that was committed, or 2147483647 if it has not caught up since its \
+                 start.",
             ),
         ];
         for (_, name, description) in headers.into_iter().filter(|(has_it, ..)| *has_it) {
@@ -137,9 +161,12 @@ fn parameter(param: &Param) -> Parameter {
     let schema: RefOr<Schema> = match param.kind {
         Kind::Text => text_schema().into(),
         Kind::Repeated => Array::new(text_schema()).into(),
-        Kind::Ident { len_max } => text_schema().min_length(Some(1)).max_length(Some(len_max)).into(),
+        Kind::Ident { len_max } => {
+            text_schema().min_length(Some(1)).max_length(Some(len_max)).into()
+        }
         Kind::Number { max } => {
-            let number = of_type(Type::Integer).format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)));
+            let number =
+                of_type(Type::Integer).format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)));
             number.minimum(Some(1)).maximum((max < u64::MAX).then_some(max)).into()
         }
         Kind::Flag => of_type(Type::Boolean).into(),
@@ -159,12 +186,19 @@ fn by_status(codes: &[Code], may_be_unknown: bool) -> BTreeMap<u16, Vec<String>>
     let mut texts = BTreeMap::<u16, Vec<String>>::new();
     for code in codes {
         let mut statuses = match may_be_unknown {
-            true => BTreeSet::from([code.status(Certainty::NotApplied), code.status(Certainty::Unknown)]),
+            true => BTreeSet::from([
+                code.status(Certainty::NotApplied),
+                code.status(Certainty::Unknown),
+            ]),
             false => BTreeSet::from([code.query_status()]),
         };
         statuses.extend((*code == Code::NotLeader).then_some(REDIRECT_STATUS));
         for status in statuses {
-            texts.entry(status).or_default().push(format!("`{}`: {}", code.row().text, code.row().title));
+            texts.entry(status).or_default().push(format!(
+                "`{}`: {}",
+                code.row().text,
+                code.row().title
+            ));
         }
     }
     texts
@@ -176,10 +210,17 @@ fn split_entries(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
     const OF_NAME: &[&str] = &["name", "owner", "registered_at", "hides"];
     const OF_MEMBER: &[&str] = &["group", "member", "joined_at"];
     let kinds = [
-        (NAME_ENTRY, "A name and who holds it.", &OF_NAME[..3], OF_MEMBER, (NamesBody::name(), "names")),
+        (
+            NAME_ENTRY,
+            "A name and who holds it.",
+            &OF_NAME[..3],
+            OF_MEMBER,
+            (NamesBody::name(), "names"),
+        ),
         (MEMBERSHIP, "A member of a group.", OF_MEMBER, OF_NAME, (MembersBody::name(), "members")),
     ];
-    let mut either = OneOfBuilder::new().description(Some("A name with its owner, or a group with one member."));
+    let mut either =
+        OneOfBuilder::new().description(Some("A name with its owner, or a group with one member."));
     for (kind, description, required, absent, (page, list)) in kinds {
         let (RefOr::T(Schema::Object(mut entry)), Some(RefOr::T(Schema::Object(page)))) =
             (EntryBody::schema(), schemas.get_mut(&*page))
@@ -209,7 +250,9 @@ impl PartialSchema for WatchEventSchema {
             &[
                 event::<StateBody>(&["state"]),
                 event::<ChangesBody>(&["change"]),
-                event::<PositionBody>(&["synced", "progress", "stalled", "sure", "unsure", "resync", "overflow"]),
+                event::<PositionBody>(&[
+                    "synced", "progress", "stalled", "sure", "unsure", "resync", "overflow",
+                ]),
             ],
         )
     }
@@ -229,7 +272,10 @@ impl ToSchema for WatchEventSchema {
 
 impl PartialSchema for InboxEventSchema {
     fn schema() -> RefOr<Schema> {
-        one_of("One event of an inbox.", &[event::<InboxMessageBody>(&["message"]), event::<GapBody>(&["gap"])])
+        one_of(
+            "One event of an inbox.",
+            &[event::<InboxMessageBody>(&["message"]), event::<GapBody>(&["gap"])],
+        )
     }
 }
 
@@ -247,7 +293,11 @@ impl ToSchema for InboxEventSchema {
 /// Returns a schema of several kinds of events. utoipa has no type for it.
 fn one_of(description: &str, events: &[Value]) -> RefOr<Schema> {
     let extensions = Extensions::from_iter([("oneOf", json!(events))]);
-    ObjectBuilder::new().schema_type(Type::Object).description(Some(description)).extensions(Some(extensions)).into()
+    ObjectBuilder::new()
+        .schema_type(Type::Object)
+        .description(Some(description))
+        .extensions(Some(extensions))
+        .into()
 }
 
 fn event<T: ToSchema>(names: &[&str]) -> Value {
@@ -257,7 +307,11 @@ fn event<T: ToSchema>(names: &[&str]) -> Value {
         "properties": {
             "event": { "type": "string", "enum": names },
             "id": { "type": "string" },
-            "data": { "type": "string", "contentMediaType": "application/json", "contentSchema": data },
+            "data": {
+                "type": "string",
+                "contentMediaType": "application/json",
+                "contentSchema": data,
+            },
         },
     })
 }

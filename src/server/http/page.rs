@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
-    X_FRAME_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
+    X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
 use axum::http::{Response, Uri};
 use data_encoding::BASE64;
@@ -32,13 +32,15 @@ impl LivePage {
         // yet.
         let local = control.map_or_else(String::new, |at| format!(" http://{}:*", at.ip()));
         let policy = format!(
-            "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; img-src data:; base-uri 'none'; \
-             form-action 'none'; frame-ancestors 'none'; connect-src 'self'{local}",
+            "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; img-src data:; \
+             base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src \
+             'self'{local}",
             hash(&script),
             hash(&style),
         );
         let control = control.map_or_else(String::new, |at| format!("http://{at}"));
-        let text = live_page::PAGE.replacen("/*CONTROL*/", &control, 1).replacen("/*STYLE*/", &style, 1);
+        let text =
+            live_page::PAGE.replacen("/*CONTROL*/", &control, 1).replacen("/*STYLE*/", &style, 1);
         Self { text: Bytes::from(text.replacen("/*SCRIPT*/", &script, 1)), policy }
     }
 }
@@ -47,12 +49,18 @@ impl LivePage {
 pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
     let page = &request.context.page;
     let sources = if request.caller.is_admin() {
-        request.service().node_urls().filter_map(|(_, url)| source(&url)).map(|source| format!(" {source}")).collect()
+        request
+            .service()
+            .node_urls()
+            .filter_map(|(_, url)| source(&url))
+            .map(|source| format!(" {source}"))
+            .collect()
     } else {
         // Callers without a token must not learn the nodes' addresses.
         " http: https:".to_owned()
     };
-    let policy = HeaderValue::try_from(page.policy.clone() + &sources).expect("addresses are visible ASCII");
+    let policy =
+        HeaderValue::try_from(page.policy.clone() + &sources).expect("addresses are visible ASCII");
     let mut response = Response::new(Body::from(page.text.clone()));
     response.headers_mut().extend([
         (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),

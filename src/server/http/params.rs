@@ -6,7 +6,9 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use quorate_api::path::unquote_parameter;
-use quorate_api::{Consistency, IDENT_LEN_MAX, Mode, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Position, Token};
+use quorate_api::{
+    Consistency, IDENT_LEN_MAX, Mode, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Position, Token,
+};
 use tokio::time::Instant;
 
 use super::rejection::Rejection;
@@ -71,7 +73,8 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_millis(2_000);
 /// Up to more nodes than any cluster has.
 const NODE_COUNT: Kind = Kind::Number { max: 1_000 };
 pub const IDENT: Kind = Kind::Ident { len_max: IDENT_LEN_MAX };
-const KEY_RULES: &str = "1 to 512 bytes without control characters, percent-encoded; not `.` or `..`.";
+const KEY_RULES: &str =
+    "1 to 512 bytes without control characters, percent-encoded; not `.` or `..`.";
 
 pub const NAME: Param = Param::path("name", IDENT, KEY_RULES);
 pub const GROUP: Param = Param::path("group", IDENT, KEY_RULES);
@@ -84,9 +87,13 @@ pub const LIMIT: Param = Param::query(
     Kind::Number { max: PAGE_LIMIT_MAX as u64 },
     "Entries per page: 100 unless given. A page also ends after 1 MiB of metas.",
 );
-pub const AFTER: Param = Param::query("after", Kind::Text, "The next page: the `next` of the one before.");
-pub const TIMEOUT: Param =
-    Param::query("timeout_ms", Kind::Number { max: 30_000 }, "How long the call may take: 2,000 unless given.");
+pub const AFTER: Param =
+    Param::query("after", Kind::Text, "The next page: the `next` of the one before.");
+pub const TIMEOUT: Param = Param::query(
+    "timeout_ms",
+    Kind::Number { max: 30_000 },
+    "How long the call may take: 2,000 unless given.",
+);
 pub const FORWARD: Param = Param::query(
     "forward",
     Kind::OneOf(&["redirect"]),
@@ -97,7 +104,8 @@ pub const MIN_REVISION: Param =
 const ACKS: Param = Param::query(
     "w",
     NODE_COUNT,
-    "`ap`: wait until this many nodes have stored it; `Quorate-Acks` says how many have. 1 unless given.",
+    "`ap`: wait until this many nodes have stored it; `Quorate-Acks` says how many have. 1 unless \
+     given.",
 );
 const CONSISTENCY: Param = Param::query(
     "consistency",
@@ -107,19 +115,21 @@ const CONSISTENCY: Param = Param::query(
 const READ_NODES: Param = Param::query(
     "r",
     NODE_COUNT,
-    "`ap`, with `consistency=quorum`: catch up first, so that the answer has all that this many nodes have.",
+    "`ap`, with `consistency=quorum`: catch up first, so that the answer has all that this many \
+     nodes have.",
 );
 const INCLUDE: Param = Param::query(
     "include",
     Kind::OneOf(&["hidden"]),
-    "`ap`: `hidden` also lists entries whose lease is kept only by nodes that have been silent for its ttl, \
-     marked `hidden`.",
+    "`ap`: `hidden` also lists entries whose lease is kept only by nodes that have been silent for \
+     its ttl, marked `hidden`.",
 );
 
 /// The options of a command.
 pub const WRITE_OPTIONS: &[Param] = &[TIMEOUT, FORWARD, ACKS];
 /// The options of a query for entries.
-pub const ENTRY_OPTIONS: &[Param] = &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, INCLUDE, FORWARD];
+pub const ENTRY_OPTIONS: &[Param] =
+    &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, INCLUDE, FORWARD];
 /// The options of a query for groups or leases, which are never hidden.
 pub const LIST_OPTIONS: &[Param] = &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, FORWARD];
 
@@ -132,19 +142,28 @@ pub(super) struct Params<'q> {
 
 impl<'q> Params<'q> {
     /// Parses a query string by the parameters that a route has declared.
-    pub fn parse(query: Option<&'q str>, declared: &[Param], mode: Mode) -> Result<Self, Rejection> {
+    pub fn parse(
+        query: Option<&'q str>,
+        declared: &[Param],
+        mode: Mode,
+    ) -> Result<Self, Rejection> {
         let known = || declared.iter().filter(|param| param.place == Place::Query);
         let mut given: Vec<(&'static str, Cow<'q, str>)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let unreadable = |why| Rejection::malformed(format!("the parameter {name:?} cannot be read: {why}"));
+            let unreadable =
+                |why| Rejection::malformed(format!("the parameter {name:?} cannot be read: {why}"));
             let name = unquote_parameter(name).map_err(unreadable)?;
             let Some(param) = known().find(|param| param.name == name) else {
                 let known = known().map(|param| param.name).collect::<Vec<_>>().join(", ");
-                return Err(Rejection::malformed(format!("there is no parameter {name:?} here; there are: {known}")));
+                return Err(Rejection::malformed(format!(
+                    "there is no parameter {name:?} here; there are: {known}"
+                )));
             };
             let value = unquote_parameter(value).map_err(unreadable)?;
-            if param.kind != Kind::Repeated && given.iter().any(|(earlier, _)| *earlier == param.name) {
+            if param.kind != Kind::Repeated
+                && given.iter().any(|(earlier, _)| *earlier == param.name)
+            {
                 return Err(Rejection::malformed(format!("the parameter {name:?} is given twice")));
             }
             given.push((param.name, value));
@@ -160,7 +179,10 @@ impl<'q> Params<'q> {
 
     /// Removes and returns all values of a repeated parameter.
     pub fn take_all(&mut self, param: &Param) -> Vec<String> {
-        self.given.extract_if(.., |(given, _)| *given == param.name).map(|(_, value)| value.into_owned()).collect()
+        self.given
+            .extract_if(.., |(given, _)| *given == param.name)
+            .map(|(_, value)| value.into_owned())
+            .collect()
     }
 
     /// Removes and parses a parameter.
@@ -169,14 +191,22 @@ impl<'q> Params<'q> {
         param: &Param,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<Option<T>, Rejection> {
-        self.take(param).map(|text| parse(&text).map_err(|why| invalid(param, &text, why))).transpose()
+        self.take(param)
+            .map(|text| parse(&text).map_err(|why| invalid(param, &text, why)))
+            .transpose()
     }
 
     /// Removes and parses a whole number, within the bounds of its declaration.
     fn number(&mut self, param: &Param) -> Result<Option<u64>, Rejection> {
-        let Kind::Number { max } = param.kind else { unreachable!("{} is declared as a number", param.name) };
+        let Kind::Number { max } = param.kind else {
+            unreachable!("{} is declared as a number", param.name)
+        };
         self.parsed(param, |text| match text.parse::<u64>() {
-            Ok(number) if (1..=max).contains(&number) && text.bytes().all(|b| b.is_ascii_digit()) => Ok(number),
+            Ok(number)
+                if (1..=max).contains(&number) && text.bytes().all(|b| b.is_ascii_digit()) =>
+            {
+                Ok(number)
+            }
             _ => Err(format!("it has to be a whole number from 1 to {max}")),
         })
     }
@@ -244,7 +274,9 @@ impl<'q> Params<'q> {
             (_, None) => Ok(false),
             (Mode::Ap, Some("hidden")) => Ok(true),
             (Mode::Ap, Some(_)) => Err(Rejection::malformed("include= can only be hidden")),
-            (Mode::Cp, Some(_)) => Err(Rejection::malformed("include= belongs to ap: cp hides nothing")),
+            (Mode::Cp, Some(_)) => {
+                Err(Rejection::malformed("include= belongs to ap: cp hides nothing"))
+            }
         }
     }
 
@@ -261,13 +293,15 @@ impl<'q> Params<'q> {
             (Mode::Ap, Some("quorum"), None) => {
                 Err(Rejection::malformed("consistency=quorum needs r=, the number of nodes to ask"))
             }
-            (Mode::Ap, None | Some("local"), Some(_)) => Err(Rejection::malformed("r= needs consistency=quorum")),
+            (Mode::Ap, None | Some("local"), Some(_)) => {
+                Err(Rejection::malformed("r= needs consistency=quorum"))
+            }
             (Mode::Cp, Some(_), None) => {
                 Err(Rejection::malformed("cp has consistency=linearizable and consistency=stale"))
             }
-            (Mode::Ap, Some(_), _) => {
-                Err(Rejection::malformed("ap has consistency=local, and consistency=quorum with r="))
-            }
+            (Mode::Ap, Some(_), _) => Err(Rejection::malformed(
+                "ap has consistency=local, and consistency=quorum with r=",
+            )),
         }
     }
 
@@ -277,7 +311,9 @@ impl<'q> Params<'q> {
             (_, None) => Ok(true),
             (Mode::Cp, Some("redirect")) => Ok(false),
             (Mode::Cp, Some(_)) => Err(Rejection::malformed("forward= can only be redirect")),
-            (Mode::Ap, Some(_)) => Err(Rejection::malformed("forward= belongs to cp: ap never passes a call on")),
+            (Mode::Ap, Some(_)) => {
+                Err(Rejection::malformed("forward= belongs to cp: ap never passes a call on"))
+            }
         }
     }
 }
@@ -307,7 +343,9 @@ mod tests {
 
     #[test]
     fn unknown_repeated_and_unreadable_parameters_are_refused() {
-        for query in ["x=1", "name=a", "limit=1&limit=1", "limit=%zz", "%6Cimit=1&limit=2", "Limit=1"] {
+        for query in
+            ["x=1", "name=a", "limit=1&limit=1", "limit=%zz", "%6Cimit=1&limit=2", "Limit=1"]
+        {
             assert!(parse(query).is_err(), "{query}");
         }
         for number in ["", "0", "8", "+1", "-1", "1.0", "99999999999999999999"] {

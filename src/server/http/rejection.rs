@@ -56,11 +56,15 @@ impl From<IdentError> for Rejection {
 impl From<InvalidCommand> for Rejection {
     fn from(error: InvalidCommand) -> Self {
         match error {
-            InvalidCommand::Meta(IdentError::TooLong { .. }) => Self::too_large("a meta may have 16 KiB at most"),
-            InvalidCommand::Meta(_) | InvalidCommand::Json(_) => Self::wrong_shape(error.to_string()),
-            InvalidCommand::Ident(_) | InvalidCommand::Condition(_) | InvalidCommand::TtlInBatch => {
-                Self::malformed(error.to_string())
+            InvalidCommand::Meta(IdentError::TooLong { .. }) => {
+                Self::too_large("a meta may have 16 KiB at most")
             }
+            InvalidCommand::Meta(_) | InvalidCommand::Json(_) => {
+                Self::wrong_shape(error.to_string())
+            }
+            InvalidCommand::Ident(_)
+            | InvalidCommand::Condition(_)
+            | InvalidCommand::TtlInBatch => Self::malformed(error.to_string()),
         }
     }
 }

@@ -54,7 +54,9 @@ impl<'a> HttpRequest<'a> {
     ///
     /// Routers decode a broken escape as plain text, and two URLs would name one key.
     pub fn quoted_segment(&self, param: &Param) -> Option<&'a str> {
-        let is_wanted = |part: &str| part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name);
+        let is_wanted = |part: &str| {
+            part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name)
+        };
         // Both paths have equally many segments, and the parameters are near the end.
         let mut segments = self.template.rsplit('/').zip(self.head.uri.path().rsplit('/'));
         segments.find(|(part, _)| is_wanted(part)).map(|(_, segment)| segment)
@@ -62,8 +64,10 @@ impl<'a> HttpRequest<'a> {
 
     /// Parses a parameter of the path.
     pub fn segment<T: FromStr<Err = IdentError>>(&self, param: &Param) -> Result<T, Rejection> {
-        let quoted = self.quoted_segment(param).expect("a handler reads the parameters of its own path");
-        let text = unquote(quoted).map_err(|why| Rejection::malformed(format!("the path cannot be read: {why}")))?;
+        let quoted =
+            self.quoted_segment(param).expect("a handler reads the parameters of its own path");
+        let text = unquote(quoted)
+            .map_err(|why| Rejection::malformed(format!("the path cannot be read: {why}")))?;
         Ok(text.parse()?)
     }
 
@@ -74,7 +78,9 @@ impl<'a> HttpRequest<'a> {
         match (value, values.next()) {
             (None, _) => Ok(None),
             (Some(Ok(text)), None) => Ok(Some(text)),
-            (Some(Err(_)), None) => Err(Rejection::malformed(format!("{name} is not visible ASCII"))),
+            (Some(Err(_)), None) => {
+                Err(Rejection::malformed(format!("{name} is not visible ASCII")))
+            }
             (Some(_), Some(_)) => Err(Rejection::malformed(format!("{name} is given twice"))),
         }
     }
@@ -89,7 +95,8 @@ impl<'a> HttpRequest<'a> {
         let whole = whole.map_err(|_| Rejection::body_late())??;
         // A caller may hold its body back until its token is revoked.
         if self.service().is_revoked(self.caller) {
-            let detail = "the token was revoked or changed before the body arrived; nothing was done";
+            let detail =
+                "the token was revoked or changed before the body arrived; nothing was done";
             return Err(Rejection { code: Code::BodyLate, detail: detail.into() });
         }
         Ok(whole)
@@ -99,7 +106,8 @@ impl<'a> HttpRequest<'a> {
 async fn collect_body(body: &mut Body, permit: &Permit) -> Result<Bytes, Rejection> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| Rejection::malformed(format!("the body broke off: {error}")))?;
+        let frame =
+            frame.map_err(|error| Rejection::malformed(format!("the body broke off: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         if whole.len() + data.len() > BODY_LEN_MAX {
             return Err(too_large());
@@ -141,6 +149,8 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
 }
 
 /// Parses a body that may be omitted.
-pub(super) fn parse_optional_json<'b, T: Deserialize<'b> + Default>(body: &'b [u8]) -> Result<T, Rejection> {
+pub(super) fn parse_optional_json<'b, T: Deserialize<'b> + Default>(
+    body: &'b [u8],
+) -> Result<T, Rejection> {
     if body.is_empty() { Ok(T::default()) } else { parse_json(body) }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{
-    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
+    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue,
+    LOCATION, RETRY_AFTER,
 };
 use axum::http::request::Parts;
 use axum::http::{Method, Response, StatusCode, Uri};
@@ -17,8 +18,8 @@ use futures_util::FutureExt;
 use futures_util::stream::{self, Stream, StreamExt};
 use http_body_util::{BodyExt, Limited};
 use quorate_api::{
-    Answer, Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance, REDIRECT_STATUS,
-    Refusal, Reply, Revision, header, lease, outcome_status, write,
+    Answer, Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
+    REDIRECT_STATUS, Refusal, Reply, Revision, header, lease, outcome_status, write,
 };
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -90,7 +91,8 @@ fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
 }
 
 fn problem(problem: &Problem) -> Response<Body> {
-    let mut response = typed(problem.status, "application/problem+json", with_newline(write::problem(problem)));
+    let mut response =
+        typed(problem.status, "application/problem+json", with_newline(write::problem(problem)));
     // The metrics count answers by code.
     response.extensions_mut().insert(problem.code);
     if matches!(problem.status, 429 | 503) {
@@ -101,7 +103,11 @@ fn problem(problem: &Problem) -> Response<Body> {
 }
 
 /// Returns an answer with a content type.
-pub(super) fn typed(status: u16, content_type: &'static str, body: impl Into<Body>) -> Response<Body> {
+pub(super) fn typed(
+    status: u16,
+    content_type: &'static str,
+    body: impl Into<Body>,
+) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = StatusCode::from_u16(status).expect("the table holds HTTP statuses");
     let headers = response.headers_mut();
@@ -173,7 +179,12 @@ impl HttpRequest<'_> {
     }
 
     /// Returns an answer that is sent piece by piece. It is cut off if its token is revoked.
-    pub fn stream(&self, content_type: &'static str, body: Body, handle: StreamHandle) -> Response<Body> {
+    pub fn stream(
+        &self,
+        content_type: &'static str,
+        body: Body,
+        handle: StreamHandle,
+    ) -> Response<Body> {
         let mut response = typed(200, content_type, body);
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response.headers_mut().insert(PROXY_BUFFERING, HeaderValue::from_static("no"));
@@ -193,7 +204,11 @@ impl HttpRequest<'_> {
         backlog: Option<StreamBacklog>,
         events: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Response<Body> {
-        let handle = StreamHandle { evicted: permit.ticket.evicted.clone(), backlog, ..self.stream_handle() };
+        let handle = StreamHandle {
+            evicted: permit.ticket.evicted.clone(),
+            backlog,
+            ..self.stream_handle()
+        };
         let longest_chunk = handle.longest_chunk.clone();
         let events = gather(events).inspect(move |chunk| {
             longest_chunk.fetch_max(chunk.len(), Ordering::Relaxed);
@@ -242,20 +257,31 @@ pub(super) fn no_such_route(head: &Parts) -> Response<Body> {
     Rejection { code: Code::NoSuchRoute, detail: detail.into() }.respond(&head.method)
 }
 
-pub(super) fn method_not_allowed(Parts { method, uri, .. }: &Parts, allowed: &HeaderValue) -> Response<Body> {
-    let detail = format!("{} does not take {method}; the Allow header lists what it does", uri.path());
-    let mut response = Rejection { code: Code::MethodNotAllowed, detail: detail.into() }.respond(method);
+pub(super) fn method_not_allowed(
+    Parts { method, uri, .. }: &Parts,
+    allowed: &HeaderValue,
+) -> Response<Body> {
+    let detail =
+        format!("{} does not take {method}; the Allow header lists what it does", uri.path());
+    let mut response =
+        Rejection { code: Code::MethodNotAllowed, detail: detail.into() }.respond(method);
     response.headers_mut().insert(ALLOW, allowed.clone());
     response
 }
 
 impl HttpRequest<'_> {
     /// Returns the answer to a command.
-    pub fn outcome(&self, result: Result<Reply<Outcome>, CommandFailure>, retry_is_safe: bool) -> Response<Body> {
+    pub fn outcome(
+        &self,
+        result: Result<Reply<Outcome>, CommandFailure>,
+        retry_is_safe: bool,
+    ) -> Response<Body> {
         self.respond(result, retry_is_safe, |outcome, _| {
             let status = outcome_status(outcome);
             match outcome {
-                Outcome::Granted { entry, hides } => entity(status, entry, write::entry(entry, hides.as_ref())),
+                Outcome::Granted { entry, hides } => {
+                    entity(status, entry, write::entry(entry, hides.as_ref()))
+                }
                 Outcome::Held { entry } => entity(status, entry, write::entry(entry, None)),
                 Outcome::Ended(ended) => json(status, write::ended(*ended)),
                 Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
@@ -296,16 +322,26 @@ impl HttpRequest<'_> {
     }
 
     /// Returns the answer to a query. `group` is the one whose members were asked for.
-    pub fn answer(&self, group: Option<&Group>, result: Result<Reply<Answer>, QueryFailure>) -> Response<Body> {
+    pub fn answer(
+        &self,
+        group: Option<&Group>,
+        result: Result<Reply<Answer>, QueryFailure>,
+    ) -> Response<Body> {
         self.found(result, |answer, revision| match (answer, group) {
             (Answer::Entry(entry), _) => entity(200, entry, write::entry(entry, None)),
             (Answer::Entries { entries, next }, Some(group)) => {
                 json(200, write::members(group, entries, next.as_deref(), revision))
             }
-            (Answer::Entries { entries, next }, None) => json(200, write::names(entries, next.as_deref(), revision)),
-            (Answer::Groups { groups, next }, _) => json(200, write::groups(groups, next.as_deref(), revision)),
+            (Answer::Entries { entries, next }, None) => {
+                json(200, write::names(entries, next.as_deref(), revision))
+            }
+            (Answer::Groups { groups, next }, _) => {
+                json(200, write::groups(groups, next.as_deref(), revision))
+            }
             (Answer::Lease(status), _) => json(200, lease::status(status, revision)),
-            (Answer::Leases { leases, next }, _) => json(200, lease::list(leases, next.as_deref(), revision)),
+            (Answer::Leases { leases, next }, _) => {
+                json(200, lease::list(leases, next.as_deref(), revision))
+            }
             (Answer::Refused(refusal), _) => self.refused(refusal, None),
         })
     }
@@ -322,7 +358,11 @@ impl HttpRequest<'_> {
         }
     }
 
-    fn success<T>(&self, reply: &Reply<T>, write: impl FnOnce(&T, &Revision) -> Response<Body>) -> Response<Body> {
+    fn success<T>(
+        &self,
+        reply: &Reply<T>,
+        write: impl FnOnce(&T, &Revision) -> Response<Body>,
+    ) -> Response<Body> {
         let mut response = write(&reply.value, &reply.revision);
         let Provenance { peers, is_sure, acks, staleness_ms } = &reply.provenance;
         let headers = response.headers_mut();
@@ -343,7 +383,12 @@ impl HttpRequest<'_> {
     }
 
     /// Returns the answer to a call that failed. `certainty` is none for queries.
-    pub fn failure(&self, reason: &FailureReason, certainty: Option<Certainty>, retry_is_safe: bool) -> Response<Body> {
+    pub fn failure(
+        &self,
+        reason: &FailureReason,
+        certainty: Option<Certainty>,
+        retry_is_safe: bool,
+    ) -> Response<Body> {
         let code = reason_code(reason);
         let mut status = match certainty {
             Some(certainty) => code.status(certainty),
@@ -459,9 +504,10 @@ pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
 fn detail(reason: &FailureReason) -> Option<&str> {
     match reason {
         FailureReason::Internal(what) => Some(what),
-        FailureReason::Full => {
-            Some("delete entries, or give the servers more --memory or disk space; see `quorate usage` and their logs")
-        }
+        FailureReason::Full => Some(
+            "delete entries, or give the servers more --memory or disk space; see `quorate usage` \
+             and their logs",
+        ),
         _ => None,
     }
 }

@@ -34,8 +34,10 @@ pub const ENTRY_REFUSALS: &[Code] = &[Code::NotFound, Code::TokenStale];
 pub(super) type HandlerResult = Result<http::Response<Body>, Rejection>;
 
 /// Answers a request, or says why it is refused.
-pub(super) type Handler =
-    for<'a> fn(&'a HttpRequest<'a>, &'a mut Body) -> Pin<Box<dyn Future<Output = HandlerResult> + Send + 'a>>;
+pub(super) type Handler = for<'a> fn(
+    &'a HttpRequest<'a>,
+    &'a mut Body,
+) -> Pin<Box<dyn Future<Output = HandlerResult> + Send + 'a>>;
 
 /// Schemas by their names.
 pub(super) type Schemas = Vec<(String, RefOr<Schema>)>;
@@ -62,7 +64,16 @@ impl Route {
         let params = Vec::new();
         let schemas = Vec::new();
         let problems = Vec::new();
-        Self { method, path, params, handler, operation: Operation::new(), schemas, problems, may_be_unknown: false }
+        Self {
+            method,
+            path,
+            params,
+            handler,
+            operation: Operation::new(),
+            schemas,
+            problems,
+            may_be_unknown: false,
+        }
     }
 
     /// Names the route. Generated clients make a module of the tag, and a function of the id.
@@ -113,12 +124,16 @@ impl Route {
     /// Describes an answer that is one entry, by the name of its schema.
     pub fn entry(self, status: u16, schema: &str, description: &str) -> Self {
         let etag = text_header("The revision of the entry, in double quotes.");
-        self.response(status, response(description, JSON, Ref::from_schema_name(schema)).header("ETag", etag))
+        self.response(
+            status,
+            response(description, JSON, Ref::from_schema_name(schema)).header("ETag", etag),
+        )
     }
 
     /// Describes a stream of server-sent events.
     pub fn events<T: ToSchema>(self, description: &str) -> Self {
-        self.schema::<T>().response(200, response(description, "text/event-stream", reference::<T>()))
+        self.schema::<T>()
+            .response(200, response(description, "text/event-stream", reference::<T>()))
     }
 
     /// Describes any other answer. The types that it refers to need [`Route::schema`].
@@ -145,8 +160,14 @@ impl Route {
     }
 }
 
-pub(super) fn response(description: &str, content_type: &str, schema: impl Into<RefOr<Schema>>) -> ResponseBuilder {
-    ResponseBuilder::new().description(description).content(content_type, Content::new(Some(schema)))
+pub(super) fn response(
+    description: &str,
+    content_type: &str,
+    schema: impl Into<RefOr<Schema>>,
+) -> ResponseBuilder {
+    ResponseBuilder::new()
+        .description(description)
+        .content(content_type, Content::new(Some(schema)))
 }
 
 pub(super) fn reference<T: ToSchema>() -> Ref {

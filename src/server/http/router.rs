@@ -14,23 +14,33 @@ use super::dispatch::{Destination, Endpoint, RequestSource};
 use super::rejection::Rejection;
 use super::route::Route;
 use super::{
-    ApiContext, HttpState, admission, batch, cluster, groups, health, leases, messages, names, nodes, openapi, page,
-    watch,
+    ApiContext, HttpState, admission, batch, cluster, groups, health, leases, messages, names,
+    nodes, openapi, page, watch,
 };
 use crate::service::OpenConnections;
 
 /// Builds the API.
 pub fn router(state: HttpState) -> HttpApi {
-    let of_modes = [names::routes, groups::routes, leases::routes, batch::routes, watch::routes, messages::routes];
+    let of_modes = [
+        names::routes,
+        groups::routes,
+        leases::routes,
+        batch::routes,
+        watch::routes,
+        messages::routes,
+    ];
     let of_modes = of_modes.iter().flat_map(|routes| routes()).collect::<Vec<_>>();
-    let of_node =
-        [cluster::routes, nodes::routes, health::routes].iter().flat_map(|routes| routes()).collect::<Vec<_>>();
+    let of_node = [cluster::routes, nodes::routes, health::routes]
+        .iter()
+        .flat_map(|routes| routes())
+        .collect::<Vec<_>>();
     let undescribed = [
         Route::new(Method::GET, "/", |request, _| Box::pin(page::show(request))),
         Route::new(Method::GET, "/openapi.json", |request, _| Box::pin(openapi::show(request))),
     ];
     let mut paths = BTreeMap::<String, Vec<(&Route, Option<Mode>)>>::new();
-    for (prefix, mode) in [("/v1/cp", Mode::Cp), ("/v1/ap", Mode::Ap), ("/v1", state.default_mode)] {
+    for (prefix, mode) in [("/v1/cp", Mode::Cp), ("/v1/ap", Mode::Ap), ("/v1", state.default_mode)]
+    {
         for route in &of_modes {
             paths.entry(format!("{prefix}{}", route.path)).or_default().push((route, Some(mode)));
         }
@@ -40,18 +50,25 @@ pub fn router(state: HttpState) -> HttpApi {
     }
     let description = openapi::describe(&of_modes, &of_node);
     let context = Arc::new(ApiContext::new(state, paths.keys().cloned().collect(), description));
-    let endpoint = |counter, destination| Endpoint { context: context.clone(), counter, destination };
+    let endpoint =
+        |counter, destination| Endpoint { context: context.clone(), counter, destination };
     let mut router = matchit::Router::new();
     for (counter, (path, routes)) in paths.iter().enumerate() {
         let allowed = allow_header(routes.iter().map(|(route, _)| &route.method));
         let other = endpoint(Some(counter), Destination::WrongMethod(allowed));
         let mut methods = Vec::new();
         for (Route { method, handler, params, .. }, mode) in routes {
-            let route =
-                Destination::Route { handler: *handler, template: path.clone(), params: params.clone(), mode: *mode };
+            let route = Destination::Route {
+                handler: *handler,
+                template: path.clone(),
+                params: params.clone(),
+                mode: *mode,
+            };
             methods.push((method.clone(), endpoint(Some(counter), route)));
         }
-        router.insert(path, PathEndpoints { methods, other }).expect("no two paths of the API match one request");
+        router
+            .insert(path, PathEndpoints { methods, other })
+            .expect("no two paths of the API match one request");
     }
     let no_route = Arc::new(endpoint(None, Destination::NoRoute));
     HttpApi { context, router: Arc::new(router), no_route }
@@ -67,12 +84,16 @@ impl PathEndpoints {
     /// Returns the endpoint of a method. HEAD has that of GET; the server leaves the body out.
     fn find(&self, method: &Method) -> &Endpoint {
         let method = if *method == Method::HEAD { &Method::GET } else { method };
-        self.methods.iter().find(|(known, _)| known == method).map_or(&self.other, |(_, endpoint)| endpoint)
+        self.methods
+            .iter()
+            .find(|(known, _)| known == method)
+            .map_or(&self.other, |(_, endpoint)| endpoint)
     }
 }
 
 fn allow_header<'m>(methods: impl Iterator<Item = &'m Method>) -> HeaderValue {
-    let names = methods.map(|method| if method == Method::GET { "GET,HEAD" } else { method.as_str() });
+    let names =
+        methods.map(|method| if method == Method::GET { "GET,HEAD" } else { method.as_str() });
     HeaderValue::try_from(names.collect::<Vec<_>>().join(",")).expect("methods are visible ASCII")
 }
 
@@ -97,13 +118,17 @@ impl HttpApi {
 
     /// Requests `/readyz` without a connection. The error is the reason in the response.
     pub async fn check_ready(&self) -> Result<(), String> {
-        let request = Request::get("/readyz?timeout_ms=1500").body(Body::empty()).expect("the path is valid");
+        let request =
+            Request::get("/readyz?timeout_ms=1500").body(Body::empty()).expect("the path is valid");
         let response = self.answer_from(request, None).await;
         if response.status().is_success() {
             return Ok(());
         }
-        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(|error| error.to_string())?;
-        let problem: quorate_api::ProblemBody = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX)
+            .await
+            .map_err(|error| error.to_string())?;
+        let problem: quorate_api::ProblemBody =
+            serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         Err(problem.detail.unwrap_or(problem.title).into_owned())
     }
 

@@ -46,7 +46,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The encrypted bytes that wait for a slow client.
 const TLS_BUFFER_LEN: usize = 32 * 1024;
 /// The answer to a caller that begins with HTTP/2. hyper has none.
-const NO_HTTP_2: &[u8] = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+const NO_HTTP_2: &[u8] =
+    b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
 /// Limits and timeouts of connections.
 #[derive(Clone)]
@@ -99,8 +100,13 @@ pub async fn serve_with(
                     // Further clients wait in the listener's queue meanwhile.
                     let ticket = api.connections.accept(stream.caller()).await;
                     // Boxed, because each future that wraps another one doubles its size.
-                    let serving =
-                        Box::pin(serve_stream(stream, ticket, api.clone(), options.clone(), stopping.clone()));
+                    let serving = Box::pin(serve_stream(
+                        stream,
+                        ticket,
+                        api.clone(),
+                        options.clone(),
+                        stopping.clone(),
+                    ));
                     connections.spawn(contained(serving));
                 }
                 Err(error) if ends_one_connection(&error) => {}
@@ -153,8 +159,13 @@ async fn serve_stream(
 ) {
     let from = RequestSource { address: stream.caller(), ticket: &ticket };
     let buffers = ConnectionBuffers::new(Socket::new(stream));
-    let connection =
-        HttpConnection { from, api: &api, options: &options, buffers: &buffers, has_request: AtomicBool::new(false) };
+    let connection = HttpConnection {
+        from,
+        api: &api,
+        options: &options,
+        buffers: &buffers,
+        has_request: AtomicBool::new(false),
+    };
     let mut is_cut_off = {
         let serving = pin!(connection.serve(&buffers.socket, stopping.clone()));
         let cut_off = pin!(async {
@@ -168,7 +179,9 @@ async fn serve_stream(
             biased;
             () = poll_when_woken(cut_off) => true,
             // After a write has timed out, only a reset frees the kernel's buffer.
-            () = buffers.charge_during(serving, &ticket, &api.connections) => buffers.socket.is_blocked(),
+            () = buffers.charge_during(serving, &ticket, &api.connections) => {
+                buffers.socket.is_blocked()
+            }
             () = connection.until_first_request_is_late() => false,
         }
     };
@@ -228,14 +241,18 @@ impl HttpConnection<'_> {
 
     /// Notes the memory of a response, and decides whether the connection ends after it.
     fn finish(&self, response: &mut Response<Body>) {
-        self.buffers.response_len.store(response.body().size_hint().lower() as usize, Ordering::Relaxed);
+        self.buffers
+            .response_len
+            .store(response.body().size_hint().lower() as usize, Ordering::Relaxed);
         if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
             let _ = self.buffers.stream.set(stream);
         }
 
-        let may_stay = self.from.ticket.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
+        let may_stay =
+            self.from.ticket.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
         // Closing frees grown buffers without harm, while an eviction might break a later request.
-        let is_costly = self.buffers.socket.had_long_input() && self.api.connections.is_nearly_full();
+        let is_costly =
+            self.buffers.socket.had_long_input() && self.api.connections.is_nearly_full();
         if !may_stay || is_costly {
             close_after(response);
         }
@@ -244,10 +261,14 @@ impl HttpConnection<'_> {
     /// Makes the TLS handshake if there is one, and answers requests.
     async fn serve(&self, socket: &Socket, mut stopping: watch::Receiver<bool>) {
         let plain = || WriteTimeout::new(socket, self.options.answer_timeout);
-        let Some(tls) = &self.options.tls else { return self.serve_http(plain(), Encryption::Plain, stopping).await };
+        let Some(tls) = &self.options.tls else {
+            return self.serve_http(plain(), Encryption::Plain, stopping).await;
+        };
         let handshake = async {
             match socket.speaks_tls().await? {
-                true => TlsAcceptor::from(tls.load_full()).accept(plain()).await.map(Box::new).map(Some),
+                true => {
+                    TlsAcceptor::from(tls.load_full()).accept(plain()).await.map(Box::new).map(Some)
+                }
                 false => Ok(None),
             }
         };
@@ -267,8 +288,12 @@ impl HttpConnection<'_> {
     }
 
     /// Answers requests until one side closes the connection.
-    async fn serve_http<S>(&self, mut stream: S, encryption: Encryption, mut stopping: watch::Receiver<bool>)
-    where
+    async fn serve_http<S>(
+        &self,
+        mut stream: S,
+        encryption: Encryption,
+        mut stopping: watch::Receiver<bool>,
+    ) where
         S: AsyncRead + AsyncWrite + Send + Unpin,
     {
         let kind = ConnectionKind { encryption, from: self.from };
@@ -298,7 +323,9 @@ impl HttpConnection<'_> {
             }
         };
         // Any other error is the caller's fault too: it hung up, or hyper has answered 400.
-        if served.is_err_and(|error| error.is_parse_version_h2()) && stream.write_all(NO_HTTP_2).await.is_ok() {
+        if served.is_err_and(|error| error.is_parse_version_h2())
+            && stream.write_all(NO_HTTP_2).await.is_ok()
+        {
             let _ = stream.shutdown().await;
         }
     }
@@ -332,7 +359,14 @@ impl ApiSlot {
         service: WaitingService,
         connections: Arc<OpenConnections>,
     ) -> Self {
-        Self { node, waiting, service: Arc::new(service), connections, api: Arc::default(), cluster_id: Arc::default() }
+        Self {
+            node,
+            waiting,
+            service: Arc::new(service),
+            connections,
+            api: Arc::default(),
+            cluster_id: Arc::default(),
+        }
     }
 
     /// Names the node's cluster in all further responses. An empty id means that the node has no
@@ -354,7 +388,9 @@ impl ApiSlot {
             Ok(api) => api.answer_from(request.map(Body::new), Some(kind.from)).await,
             Err(mut response) => {
                 let (head, mut body) = request.into_parts();
-                if let Some(Err(rejection)) = self.cluster_id.get().map(|id| id.check(&head.headers)) {
+                if let Some(Err(rejection)) =
+                    self.cluster_id.get().map(|id| id.check(&head.headers))
+                {
                     *response = rejection.respond(&head.method);
                 }
                 discard_body(&head, &mut body, &mut response).await;
@@ -372,7 +408,11 @@ impl ApiSlot {
     }
 
     /// Returns the API, or else the answer to a request that does not get there.
-    fn api_for(&self, request: &Request<Incoming>, kind: ConnectionKind<'_>) -> Result<&HttpApi, Box<Response<Body>>> {
+    fn api_for(
+        &self,
+        request: &Request<Incoming>,
+        kind: ConnectionKind<'_>,
+    ) -> Result<&HttpApi, Box<Response<Body>>> {
         let refuse = |rejection: Rejection| Box::new(rejection.respond(request.method()));
         if kind.encryption == Encryption::Missing {
             return Err(refuse(Rejection::malformed("this server speaks TLS: use https://")));
@@ -388,7 +428,10 @@ impl ApiSlot {
             return Ok(api);
         }
         if request.uri().path() == "/livez" {
-            return Err(Box::new(json(200, write::bytes(32, &ReadyBody { node: self.node, ready: true }))));
+            return Err(Box::new(json(
+                200,
+                write::bytes(32, &ReadyBody { node: self.node, ready: true }),
+            )));
         }
         if request.uri().path() == "/metrics" {
             return Err(Box::new(waiting_metrics(&self.service, request.headers())));
@@ -410,7 +453,12 @@ impl ApiSlot {
 
 impl From<HttpApi> for ApiSlot {
     fn from(api: HttpApi) -> Self {
-        let slot = Self::new(0, watch::Sender::default().subscribe(), WaitingService::default(), api.connections());
+        let slot = Self::new(
+            0,
+            watch::Sender::default().subscribe(),
+            WaitingService::default(),
+            api.connections(),
+        );
         slot.set(api);
         slot
     }

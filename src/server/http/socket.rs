@@ -36,7 +36,11 @@ pub(super) struct Socket {
 
 impl Socket {
     pub fn new(stream: Box<dyn CallerStream>) -> Self {
-        Self { stream: Mutex::new(stream), input_len: AtomicUsize::new(0), is_blocked: AtomicBool::new(false) }
+        Self {
+            stream: Mutex::new(stream),
+            input_len: AtomicUsize::new(0),
+            is_blocked: AtomicBool::new(false),
+        }
     }
 
     /// Returns whether the client has ever sent so much at once that read buffers have grown.
@@ -93,7 +97,11 @@ impl Socket {
 }
 
 impl AsyncRead for &Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut *self.stream()).poll_read(cx, buffer))?;
         self.input_len.fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
@@ -102,7 +110,11 @@ impl AsyncRead for &Socket {
 }
 
 impl AsyncWrite for &Socket {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.note_write(Pin::new(&mut *self.stream()).poll_write(cx, bytes))
     }
 
@@ -188,7 +200,11 @@ impl<S> WriteTimeout<S> {
     }
 
     /// Passes on the result of a write, unless the time for its portion is up.
-    fn check(&mut self, result: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn check(
+        &mut self,
+        result: Poll<io::Result<usize>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         match (&result, &mut self.waiting) {
             (Poll::Ready(_), None) | (Poll::Ready(Err(_)), Some(_)) => return result,
             (Poll::Ready(Ok(written)), Some(waiting)) => {
@@ -202,7 +218,9 @@ impl<S> WriteTimeout<S> {
             (Poll::Pending, _) => {}
         }
         let timeout = self.timeout;
-        let waiting = self.waiting.get_or_insert_with(|| SlowWrite { deadline: Box::pin(sleep(timeout)), written: 0 });
+        let waiting = self
+            .waiting
+            .get_or_insert_with(|| SlowWrite { deadline: Box::pin(sleep(timeout)), written: 0 });
         match waiting.deadline.as_mut().poll(cx) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Pending => result,
@@ -211,13 +229,21 @@ impl<S> WriteTimeout<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.check(result, cx)
     }

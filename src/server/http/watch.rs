@@ -5,7 +5,9 @@ use std::str::FromStr;
 use axum::http::Method;
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
-use quorate_api::{Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event};
+use quorate_api::{
+    Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
+};
 
 use super::admission::StreamKind;
 use super::openapi::WatchEventSchema;
@@ -19,22 +21,25 @@ use crate::service::{Principal, VisibleWatch};
 const AFTER: Param = Param::query(
     "after",
     Kind::Text,
-    "Resume after this position; 410 revision_compacted if it is gone, of another cluster, or in `ap` of \
-     another process.",
+    "Resume after this position; 410 revision_compacted if it is gone, of another cluster, or in \
+     `ap` of another process.",
 );
 const INITIAL: Param = Param::query(
     "initial",
     Kind::Flag,
-    "Send the present state first, as `state` events (an empty one if there is nothing) and then `synced`. \
-     Not with after.",
+    "Send the present state first, as `state` events (an empty one if there is nothing) and then \
+     `synced`. Not with after.",
 );
-const NAMES: Param = Param::query("name", Kind::Repeated, "This name. This and the next three may be repeated.");
+const NAMES: Param =
+    Param::query("name", Kind::Repeated, "This name. This and the next three may be repeated.");
 const NAME_PREFIXES: Param = Param::query("name_prefix", Kind::Repeated, "Names with this prefix.");
 const GROUPS: Param = Param::query("group", Kind::Repeated, "This group's members.");
-const GROUP_PREFIXES: Param = Param::query("group_prefix", Kind::Repeated, "Members of groups with this prefix.");
+const GROUP_PREFIXES: Param =
+    Param::query("group_prefix", Kind::Repeated, "Members of groups with this prefix.");
 const LAST_EVENT_ID: Param = Param::header(
     "last-event-id",
-    "Resume after this position. Overrides after and initial. If the position is gone, the first event is resync.",
+    "Resume after this position. Overrides after and initial. If the position is gone, the first \
+     event is resync.",
 );
 /// Names, groups and prefixes in one filter: every event is compared with all of them.
 const FILTER_LEN_MAX: usize = 256;
@@ -48,20 +53,32 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "watch",
                 "watch",
-                "Watches names and groups: a stream of server-sent events, until the caller hangs up.",
+                "Watches names and groups: a stream of server-sent events, until the caller hangs \
+                 up.",
             )
             .description(
-                "Watches everything unless names, groups or prefixes are given. One `change` is one revision with all \
-                 its changes. You can resume from any `id` with `Last-Event-ID` or `after=`: in `cp` at any node, in \
-                 `ap` at the same process. In `ap` a stream begins with `sure` or `unsure`, after `resync` if there is \
-                 one, and sends another when that changes. A reader that falls behind gets `resync`. One that is \
-                 too slow for the state or the history that it asked for gets `overflow` and is disconnected. \
-                 A reader that reads nothing for 30 s is disconnected without an event.",
+                "Watches everything unless names, groups or prefixes are given. One `change` is \
+                 one revision with all its changes. You can resume from any `id` with \
+                 `Last-Event-ID` or `after=`: in `cp` at any node, in `ap` at the same process. In \
+                 `ap` a stream begins with `sure` or `unsure`, after `resync` if there is one, and \
+                 sends another when that changes. A reader that falls behind gets `resync`. One \
+                 that is too slow for the state or the history that it asked for gets `overflow` \
+                 and is disconnected. A reader that reads nothing for 30 s is disconnected without \
+                 an event.",
             )
-            .params(&[AFTER, INITIAL, TIMEOUT, NAMES, NAME_PREFIXES, GROUPS, GROUP_PREFIXES, LAST_EVENT_ID])
+            .params(&[
+                AFTER,
+                INITIAL,
+                TIMEOUT,
+                NAMES,
+                NAME_PREFIXES,
+                GROUPS,
+                GROUP_PREFIXES,
+                LAST_EVENT_ID,
+            ])
             .events::<WatchEventSchema>(
-                "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, `progress`, `stalled`, \
-                 `sure`, `unsure`, `resync`, `overflow` (PositionBody).",
+                "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, \
+                 `progress`, `stalled`, `sure`, `unsure`, `resync`, `overflow` (PositionBody).",
             )
             .problems(&[FAILURES, &[Code::RevisionCompacted]]),
     ]
@@ -77,7 +94,9 @@ async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
     let permit = request.context.streams.acquire(StreamKind::Watch, request.caller)?;
     let wants_state = wanted.initial;
     Ok(match request.service().watch(request.caller, request.mode, wanted, deadline).await? {
-        Ok(messages) => request.event_stream(permit, messages.backlog(), events(messages, wants_state)),
+        Ok(messages) => {
+            request.event_stream(permit, messages.backlog(), events(messages, wants_state))
+        }
         Err(failure) => request.watch_failure(&failure),
     })
 }
@@ -91,9 +110,14 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
         groups: readable(params.take_all(&GROUPS), request.caller)?,
         group_prefixes: params.take_all(&GROUP_PREFIXES),
     };
-    let len = filter.names.len() + filter.name_prefixes.len() + filter.groups.len() + filter.group_prefixes.len();
+    let len = filter.names.len()
+        + filter.name_prefixes.len()
+        + filter.groups.len()
+        + filter.group_prefixes.len();
     if len > FILTER_LEN_MAX {
-        return Err(Rejection::malformed(format!("a watch may ask for {FILTER_LEN_MAX} names, groups and prefixes")));
+        return Err(Rejection::malformed(format!(
+            "a watch may ask for {FILTER_LEN_MAX} names, groups and prefixes"
+        )));
     }
     if after.is_some() && initial {
         return Err(Rejection::malformed("after and initial exclude one another"));
@@ -109,7 +133,10 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
 
 /// Parses names or groups. Refuses one that the caller may not read before the watch takes a
 /// stream; the service would refuse it too.
-fn readable<T: FromStr<Err = IdentError>>(texts: Vec<String>, caller: &Principal) -> Result<Vec<T>, Rejection> {
+fn readable<T: FromStr<Err = IdentError>>(
+    texts: Vec<String>,
+    caller: &Principal,
+) -> Result<Vec<T>, Rejection> {
     let parse = |text: String| {
         caller.check_read(&text)?;
         Ok(text.parse()?)
@@ -119,12 +146,15 @@ fn readable<T: FromStr<Err = IdentError>>(texts: Vec<String>, caller: &Principal
 
 fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, Rejection> {
     let Some(value) = request.head.headers.get(LAST_EVENT_ID.name) else { return Ok(None) };
-    let text = value.to_str().map_err(|_| Rejection::malformed("Last-Event-ID is not visible ASCII"))?;
+    let text =
+        value.to_str().map_err(|_| Rejection::malformed("Last-Event-ID is not visible ASCII"))?;
     // Browsers send an empty one if no event had an id.
     if text.is_empty() {
         return Ok(None);
     }
-    Position::parse(request.mode, text).map(Some).map_err(|why| Rejection::malformed(format!("Last-Event-ID: {why}")))
+    Position::parse(request.mode, text)
+        .map(Some)
+        .map_err(|why| Rejection::malformed(format!("Last-Event-ID: {why}")))
 }
 
 /// Writes the messages of a watch as events.

@@ -61,29 +61,66 @@ impl Scrape {
         let id = [([("cluster_id", status.cluster.as_str())], 1)];
         page.gauges("quorate_cluster_info", "The id of the cluster that this node belongs to", id)?;
         overview(page, &status.release, status.quorum)?;
-        page.gauge("quorate_cp_has_leader", "1 while this node knows a leader", status.leader.is_some())?;
+        page.gauge(
+            "quorate_cp_has_leader",
+            "1 while this node knows a leader",
+            status.leader.is_some(),
+        )?;
         page.gauge("quorate_cp_is_leader", "1 while this node leads", leads)?;
         page.gauge("quorate_cp_voters", "Servers that have a vote", status.voters().count())?;
-        let help = "How many more voters may fail before cp loses its quorum, as this node sees them";
-        page.gauges("quorate_cp_failure_tolerance", help, status.failure_tolerance.map(|spare| (NONE, spare)))?;
+        let help =
+            "How many more voters may fail before cp loses its quorum, as this node sees them";
+        page.gauges(
+            "quorate_cp_failure_tolerance",
+            help,
+            status.failure_tolerance.map(|spare| (NONE, spare)),
+        )?;
         page.gauge("quorate_cp_term", "Raft's term: each election raises it", status.term)?;
-        page.counter("quorate_cp_leader_changes", "New leaders that this node has seen", meter.leader_changes.get())?;
+        page.counter(
+            "quorate_cp_leader_changes",
+            "New leaders that this node has seen",
+            meter.leader_changes.get(),
+        )?;
         let at = "quorate_cp_leader_changed_timestamp_seconds";
         page.timestamp(at, "When this node last saw a new leader", meter.leader_changed_at.get())?;
-        page.gauge("quorate_cp_committed_index", "The last log entry that is known to be committed", status.committed)?;
-        page.gauge("quorate_cp_applied_index", "The last log entry that this node has applied", status.applied)?;
-        let behind = status.nodes.iter().filter_map(|node| Some(([("peer", node.id)], node.behind?)));
-        page.gauges("quorate_cp_behind_entries", "Log entries that a node lacks; only the leader knows", behind)?;
+        page.gauge(
+            "quorate_cp_committed_index",
+            "The last log entry that is known to be committed",
+            status.committed,
+        )?;
+        page.gauge(
+            "quorate_cp_applied_index",
+            "The last log entry that this node has applied",
+            status.applied,
+        )?;
+        let behind =
+            status.nodes.iter().filter_map(|node| Some(([("peer", node.id)], node.behind?)));
+        page.gauges(
+            "quorate_cp_behind_entries",
+            "Log entries that a node lacks; only the leader knows",
+            behind,
+        )?;
         let peers = || status.nodes.iter().filter(|node| node.state != PeerState::Me);
         let states = [PeerState::Alive, PeerState::CatchingUp, PeerState::Down, PeerState::Unknown];
         let states = peers().flat_map(|node| {
             states.map(|state| {
-                ([("peer", node.id.to_string()), ("state", state.as_str().to_owned())], node.state == state)
+                (
+                    [("peer", node.id.to_string()), ("state", state.as_str().to_owned())],
+                    node.state == state,
+                )
             })
         });
-        page.gauges("quorate_peer_state", "1 for the state in which this node sees a peer", states)?;
+        page.gauges(
+            "quorate_peer_state",
+            "1 for the state in which this node sees a peer",
+            states,
+        )?;
         let refused = peers().map(|node| ([("peer", node.id)], node.refused.is_some()));
-        page.gauges("quorate_peer_refused", "1 while this node and a peer refuse to speak to each other", refused)?;
+        page.gauges(
+            "quorate_peer_refused",
+            "1 while this node and a peer refuse to speak to each other",
+            refused,
+        )?;
         let rejected = &status.rejected;
         let name = "quorate_peer_connections_rejected";
         let help = "Connections to the peer port that came from no known node";
@@ -98,9 +135,14 @@ impl Scrape {
         page.gauges("quorate_leases", "Leases that live", both(cp.leases, ap.leases))?;
         let help = "Leases that this node has ended as the leader, because nobody kept them alive";
         page.counter("quorate_cp_leases_expired", help, meter.leases_expired.get())?;
-        page.gauge("quorate_ap_is_sure", "0 while this node may lack live entries, and refuses http_sd", ap.sure)?;
+        page.gauge(
+            "quorate_ap_is_sure",
+            "0 while this node may lack live entries, and refuses http_sd",
+            ap.sure,
+        )?;
         page.gauge("quorate_ap_conflicts", "Records of names that had two owners", ap.conflicts)?;
-        let help = "How long the registry took for a command: register, unregister, join, leave, batch, lease";
+        let help = "How long the registry took for a command: register, unregister, join, leave, \
+            batch, lease";
         page.histograms("quorate_command_duration_seconds", help, by_mode(&meter.commands))?;
         let help = "How long the registry took for a lookup or a page of a list";
         page.histograms("quorate_query_duration_seconds", help, by_mode(&meter.queries))
@@ -108,27 +150,52 @@ impl Scrape {
 
     fn disk(&self, page: &mut Page) -> fmt::Result {
         let Self { status: ClusterStatus { cp, disk, .. }, meter, .. } = self;
-        let help = "How long it took to make log entries durable (fdatasync); every cp write waits for it";
+        let help =
+            "How long it took to make log entries durable (fdatasync); every cp write waits for it";
         page.histograms("quorate_cp_log_sync_duration_seconds", help, [(NONE, &*meter.log_syncs)])?;
         let me = self.status.nodes.iter().find(|node| node.id == self.status.node);
         let stalled = me.and_then(|me| me.disk_stalled_ms).unwrap_or(0) / 1_000;
-        page.gauge("quorate_disk_stalled_seconds", "How long the present write to the Raft log has taken", stalled)?;
+        page.gauge(
+            "quorate_disk_stalled_seconds",
+            "How long the present write to the Raft log has taken",
+            stalled,
+        )?;
         page.gauge("quorate_cp_log_bytes", "Size of the Raft log on disk", cp.log_bytes)?;
         let snapshot = cp.snapshot.map(|index| (NONE, index));
-        page.gauges("quorate_cp_snapshot_index", "The last log entry in the latest snapshot", snapshot)?;
+        page.gauges(
+            "quorate_cp_snapshot_index",
+            "The last log entry in the latest snapshot",
+            snapshot,
+        )?;
         page.gauge("quorate_cp_snapshot_bytes", "Size of the latest snapshot", cp.snapshot_bytes)?;
         let help = "When this process last wrote or received a snapshot";
-        page.timestamp("quorate_cp_snapshot_timestamp_seconds", help, meter.snapshot_taken_at.get())?;
+        page.timestamp(
+            "quorate_cp_snapshot_timestamp_seconds",
+            help,
+            meter.snapshot_taken_at.get(),
+        )?;
         if let Some(limit) = disk.table_limit_bytes {
-            page.gauge("quorate_disk_table_limit_bytes", "Size of the cp table for which the disk has room", limit)?;
+            page.gauge(
+                "quorate_disk_table_limit_bytes",
+                "Size of the cp table for which the disk has room",
+                limit,
+            )?;
         }
         page.gauge("quorate_disk_free_bytes", "Room on the disk of --data", disk.free_bytes)?;
         page.gauge("quorate_disk_size_bytes", "Size of the disk of --data", disk.total_bytes)
     }
 
     fn memory(&self, page: &mut Page) -> fmt::Result {
-        let MemoryStatus { budget_bytes, cp_table, ap_table, cp_events, ap_events, cp_log, ap_log, ap_conflicts } =
-            self.status.memory;
+        let MemoryStatus {
+            budget_bytes,
+            cp_table,
+            ap_table,
+            cp_events,
+            ap_events,
+            cp_log,
+            ap_log,
+            ap_conflicts,
+        } = self.status.memory;
         page.gauge("quorate_memory_budget_bytes", "--memory", budget_bytes)?;
         let shares = [
             ("cp", "table", cp_table),
@@ -141,10 +208,18 @@ impl Scrape {
         ]
         .map(|(mode, name, share)| ([("mode", mode), ("share", name)], share));
         let used = shares.map(|(labels, share)| (labels, share.used_bytes));
-        page.gauges("quorate_memory_used_bytes", "An estimate of what a share of the budget holds", used)?;
-        let help =
-            "From 80 % of its limit a table may reject new data. At theirs, other shares drop their oldest items";
-        page.gauges("quorate_memory_limit_bytes", help, shares.map(|(labels, share)| (labels, share.limit_bytes)))
+        page.gauges(
+            "quorate_memory_used_bytes",
+            "An estimate of what a share of the budget holds",
+            used,
+        )?;
+        let help = "From 80 % of its limit a table may reject new data. At theirs, other shares \
+            drop their oldest items";
+        page.gauges(
+            "quorate_memory_limit_bytes",
+            help,
+            shares.map(|(labels, share)| (labels, share.limit_bytes)),
+        )
     }
 
     fn http(&self, page: &mut Page) -> fmt::Result {
@@ -164,9 +239,17 @@ impl Scrape {
             "Answered requests; code is that of the problem, if it was one",
             answered,
         )?;
-        page.gauge("quorate_http_requests_in_flight", "Requests that are being handled", load.requests)?;
+        page.gauge(
+            "quorate_http_requests_in_flight",
+            "Requests that are being handled",
+            load.requests,
+        )?;
         page.gauge("quorate_http_requests_in_flight_limit", "--max-in-flight", load.requests_max)?;
-        page.gauge("quorate_http_connections", "Open connections of clients", meter.connections.get())?;
+        page.gauge(
+            "quorate_http_connections",
+            "Open connections of clients",
+            meter.connections.get(),
+        )?;
         page.gauge(
             "quorate_http_connections_limit",
             "--max-connections, or what --memory and the limit of open files allow",
@@ -180,11 +263,16 @@ impl Scrape {
         page.gauge("quorate_http_connection_bytes", help, meter.connection_bytes.get())?;
         let help = "The share of --memory for connections";
         page.gauge("quorate_http_connection_bytes_limit", help, meter.connection_bytes_max.get())?;
-        let streams = [("watch", load.watches), ("inbox", load.inboxes)].map(|(kind, open)| ([("kind", kind)], open));
+        let streams = [("watch", load.watches), ("inbox", load.inboxes)]
+            .map(|(kind, open)| ([("kind", kind)], open));
         page.gauges("quorate_http_streams", "Open watches and inboxes", streams)?;
-        page.gauge("quorate_http_streams_limit", "--max-streams, or what --memory allows", load.streams_max)?;
-        let held =
-            [("request", load.body_bytes), ("answer", load.answer_bytes)].map(|(of, bytes)| ([("of", of)], bytes));
+        page.gauge(
+            "quorate_http_streams_limit",
+            "--max-streams, or what --memory allows",
+            load.streams_max,
+        )?;
+        let held = [("request", load.body_bytes), ("answer", load.answer_bytes)]
+            .map(|(of, bytes)| ([("of", of)], bytes));
         page.gauges(
             "quorate_http_body_bytes",
             "Bodies in memory: of requests, and of answers that are not sent yet",
@@ -195,11 +283,18 @@ impl Scrape {
             "The share of --memory for requests, and the one for answers",
             load.bytes_max,
         )?;
-        let failed = meter.reload_failures.all().into_iter().map(|(file, failed)| ([("file", file)], failed));
-        let help = "1 while a file has changed and cannot be used; the label is the flag that names the file";
+        let failed = meter
+            .reload_failures
+            .all()
+            .into_iter()
+            .map(|(file, failed)| ([("file", file)], failed));
+        let help = "1 while a file has changed and cannot be used; the label is the flag that \
+            names the file";
         page.gauges("quorate_reload_failed", help, failed)?;
-        let ends = meter.certificates.all().into_iter().map(|(file, ends_at)| ([("file", file)], ends_at));
-        let help = "When the first certificate in a file ends; the label is the flag that names the file";
+        let ends =
+            meter.certificates.all().into_iter().map(|(file, ends_at)| ([("file", file)], ends_at));
+        let help =
+            "When the first certificate in a file ends; the label is the flag that names the file";
         page.gauges("quorate_certificate_expiry_timestamp_seconds", help, ends)
     }
 }
@@ -245,13 +340,21 @@ fn text_of(collector: impl Collector) -> String {
 
 fn overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Result {
     page.gauges("quorate_build_info", "The version of this node", [([("version", version)], 1)])?;
-    page.gauge("quorate_cp_has_quorum", "1 while this node reaches a majority of the voters", has_quorum)
+    page.gauge(
+        "quorate_cp_has_quorum",
+        "1 while this node reaches a majority of the voters",
+        has_quorum,
+    )
 }
 
 fn process(page: &mut Page, meter: &Meter) -> fmt::Result {
     let help = "Log lines that were dropped, because standard error was full or closed";
     page.counter("quorate_log_lines_dropped", help, STDERR.dropped())?;
-    page.timestamp("process_start_time_seconds", "When this process began", meter.started_at.get())?;
+    page.timestamp(
+        "process_start_time_seconds",
+        "When this process began",
+        meter.started_at.get(),
+    )?;
     let memory = resident_bytes().map(|bytes| (NONE, bytes));
     page.gauges("process_resident_memory_bytes", "Memory of this process", memory)?;
     let open = fs::read_dir("/proc/self/fd").ok().map(|all| (NONE, all.count()));
@@ -324,7 +427,9 @@ impl Page<'_> {
         help: &str,
         values: impl IntoIterator<Item = (L, V)>,
     ) -> fmt::Result {
-        self.metric(name, help, MetricType::Gauge, values, |mut encoder, value| encoder.encode_gauge(&value.number()))
+        self.metric(name, help, MetricType::Gauge, values, |mut encoder, value| {
+            encoder.encode_gauge(&value.number())
+        })
     }
 
     fn counter(&mut self, name: &str, help: &str, count: u64) -> fmt::Result {
@@ -349,7 +454,9 @@ impl Page<'_> {
         help: &str,
         values: impl IntoIterator<Item = (L, &'h Histogram)>,
     ) -> fmt::Result {
-        self.metric(name, help, MetricType::Histogram, values, |encoder, histogram| histogram.encode(encoder))
+        self.metric(name, help, MetricType::Histogram, values, |encoder, histogram| {
+            histogram.encode(encoder)
+        })
     }
 
     fn metric<L: EncodeLabelSet, V>(
@@ -361,6 +468,8 @@ impl Page<'_> {
         write: impl Fn(MetricEncoder, V) -> fmt::Result,
     ) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, kind)?;
-        values.into_iter().try_for_each(|(labels, value)| write(encoder.encode_family(&labels)?, value))
+        values
+            .into_iter()
+            .try_for_each(|(labels, value)| write(encoder.encode_family(&labels)?, value))
     }
 }

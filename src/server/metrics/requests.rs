@@ -49,7 +49,8 @@ impl RequestCounts {
         let (_, methods) = &self.counts[route.map_or(0, |route| route + 1)];
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
         let answers = methods[method].get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect());
-        let among = |statuses: [u16; 3]| statuses.iter().position(|known| *known == status).unwrap_or(0);
+        let among =
+            |statuses: [u16; 3]| statuses.iter().position(|known| *known == status).unwrap_or(0);
         let at = match code {
             None => among(SUCCESSES),
             Some(code) => SUCCESSES.len() + 3 * code as usize + among(statuses(code.row())),
@@ -60,16 +61,26 @@ impl RequestCounts {
     /// Returns all counts that are not zero.
     pub fn all(&self) -> impl Iterator<Item = RequestCount<'_>> {
         let successes = SUCCESSES.into_iter().map(|status| (status, ""));
-        let labels = successes.chain(CODE_TABLE.iter().flat_map(|row| statuses(row).map(|status| (status, row.text))));
+        let labels = successes.chain(
+            CODE_TABLE.iter().flat_map(|row| statuses(row).map(|status| (status, row.text))),
+        );
         let labels = labels.collect::<Vec<_>>();
         self.counts
             .iter()
-            .flat_map(|(route, methods)| METHODS.into_iter().zip(methods).map(move |both| (route, both)))
+            .flat_map(|(route, methods)| {
+                METHODS.into_iter().zip(methods).map(move |both| (route, both))
+            })
             .flat_map(move |(route, (method, answers))| {
-                let counted = answers.get().into_iter().flatten().map(|count| count.load(Ordering::Relaxed));
+                let counted =
+                    answers.get().into_iter().flatten().map(|count| count.load(Ordering::Relaxed));
                 let counted = labels.iter().copied().zip(counted).filter(|(_, count)| *count > 0);
-                let count =
-                    |((status, code), count)| RequestCount { route: route.as_str(), method, status, code, count };
+                let count = |((status, code), count)| RequestCount {
+                    route: route.as_str(),
+                    method,
+                    status,
+                    code,
+                    count,
+                };
                 counted.map(count).collect::<Vec<_>>()
             })
     }
@@ -86,7 +97,8 @@ mod tests {
 
     #[test]
     fn answers_are_counted_by_route_method_and_code() {
-        let requests = RequestCounts::new(["/v1/cp/names/{name}".to_owned(), "/v1/cp/names".to_owned()]);
+        let requests =
+            RequestCounts::new(["/v1/cp/names/{name}".to_owned(), "/v1/cp/names".to_owned()]);
         for _ in 0..3 {
             requests.count(Some(0), "PUT", 201, None);
         }
@@ -94,7 +106,10 @@ mod tests {
         requests.count(Some(0), "PUT", 504, Some(Code::Timeout));
         requests.count(Some(0), "GET", 307, Some(Code::NotLeader));
         requests.count(None, "BREW", 404, Some(Code::NoSuchRoute));
-        let found = requests.all().map(|c| (c.route, c.method, c.status, c.code, c.count)).collect::<Vec<_>>();
+        let found = requests
+            .all()
+            .map(|c| (c.route, c.method, c.status, c.code, c.count))
+            .collect::<Vec<_>>();
         let route = "/v1/cp/names/{name}";
         let expected = [
             ("none", "other", 404, "no_such_route", 1),

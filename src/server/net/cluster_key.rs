@@ -15,7 +15,9 @@ pub struct ClusterKeys(Vec<[u8; KEY_LEN]>);
 pub enum ClusterKeysError {
     #[error("line {line}: expected 32 random bytes in hex or base64 (openssl rand -hex 32)")]
     Malformed { line: usize },
-    #[error("it is empty: expected a line of 32 random bytes in hex or base64 (openssl rand -hex 32)")]
+    #[error(
+        "it is empty: expected a line of 32 random bytes in hex or base64 (openssl rand -hex 32)"
+    )]
     Empty,
     #[error("more than two keys: keep only the old one and the new one")]
     TooMany,
@@ -29,7 +31,9 @@ impl ClusterKeys {
             if text.is_empty() || text.starts_with('#') {
                 continue;
             }
-            let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).or_else(|_| BASE64.decode(text.as_bytes()));
+            let bytes = HEXLOWER_PERMISSIVE
+                .decode(text.as_bytes())
+                .or_else(|_| BASE64.decode(text.as_bytes()));
             let key = bytes.ok().and_then(|bytes| bytes.try_into().ok());
             keys.push(key.ok_or(ClusterKeysError::Malformed { line })?);
         }
@@ -48,7 +52,9 @@ impl ClusterKeys {
 
     /// Returns whether the author of a statement has one of the keys.
     pub(super) fn is_proved(&self, statement: &[u8], proof: &KeyProof) -> bool {
-        self.0.iter().any(|key| hmac::verify(&hmac::Key::new(HMAC_SHA256, key), statement, proof).is_ok())
+        self.0
+            .iter()
+            .any(|key| hmac::verify(&hmac::Key::new(HMAC_SHA256, key), statement, proof).is_ok())
     }
 }
 
@@ -63,9 +69,15 @@ mod tests {
     fn keys_are_read_in_either_form_and_never_shown() {
         let hex = "ab".repeat(32);
         let base64 = BASE64.encode(&[7; 32]);
-        assert_eq!(ClusterKeys::parse(&format!("# now\n{hex}\n\n{base64}\n")).unwrap().0, [[0xab; 32], [7; 32]]);
+        assert_eq!(
+            ClusterKeys::parse(&format!("# now\n{hex}\n\n{base64}\n")).unwrap().0,
+            [[0xab; 32], [7; 32]]
+        );
         assert_eq!(ClusterKeys::parse("# none").err(), Some(ClusterKeysError::Empty));
-        assert_eq!(ClusterKeys::parse(&format!("{hex}\n{hex}\n{hex}")).err(), Some(ClusterKeysError::TooMany));
+        assert_eq!(
+            ClusterKeys::parse(&format!("{hex}\n{hex}\n{hex}")).err(),
+            Some(ClusterKeysError::TooMany)
+        );
         for wrong in ["secret", &hex[2..], &BASE64.encode(&[7; 31])] {
             let error = ClusterKeys::parse(wrong).err().unwrap();
             assert_eq!(error, ClusterKeysError::Malformed { line: 1 });

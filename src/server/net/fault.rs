@@ -50,7 +50,10 @@ pub(super) enum FaultEffect {
 impl FaultTable {
     /// Returns a table without faults. `seed` decides which messages a lossy link will lose.
     pub fn new(seed: u64) -> Self {
-        Self { faults: watch::Sender::default(), rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))) }
+        Self {
+            faults: watch::Sender::default(),
+            rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))),
+        }
     }
 
     /// Replaces all faults.
@@ -84,7 +87,9 @@ impl FaultTable {
     pub(super) async fn wait_until_healed(&self, peer: NodeId, directions: &[Direction]) {
         let mut faults = self.faults.subscribe();
         let is_healed = |faults: &Arc<Faults>| {
-            !directions.iter().any(|direction| faults.get(&(peer, *direction)).is_some_and(|fault| fault.drop))
+            !directions
+                .iter()
+                .any(|direction| faults.get(&(peer, *direction)).is_some_and(|fault| fault.drop))
         };
         // Fails only when the table is gone, and `self` keeps the table.
         let _ = faults.wait_for(is_healed).await;

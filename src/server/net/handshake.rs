@@ -42,11 +42,11 @@ const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
 /// The first bytes of HTTP requests.
 const HTTP_METHODS: [&[u8]; 5] = [b"GET ", b"HEAD", b"PUT ", b"POST", b"DELE"];
 /// The answer to a client that has taken this port for the HTTP port.
-const WRONG_PORT: &[u8] =
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n\r\n\
-    {\"title\":\"This port is for nodes.\",\"status\":400,\"code\":\"malformed\",\
-    \"detail\":\"this port is for other nodes (--peer): clients use the HTTP port (--http)\",\
-    \"outcome\":\"not_applied\",\"retryable\":false}\n";
+const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\n\
+    Connection: close\r\n\r\n\
+    {\"title\":\"This port is for nodes.\",\"status\":400,\"code\":\"malformed\",\"detail\":\"this \
+    port is for other nodes (--peer): clients use the HTTP port \
+    (--http)\",\"outcome\":\"not_applied\",\"retryable\":false}\n";
 
 /// The first frame on a connection, from the dialling node. It and its reply are the same in all
 /// protocol versions, since they choose the version.
@@ -114,20 +114,28 @@ impl Hello {
         if self.purpose != Purpose::Founding {
             // The line does not name this cluster's id, since the sender may be anybody.
             if self.from.cluster != own.cluster {
-                return Some(format!("{them} and {me} belong to different clusters: check the peer addresses"));
+                return Some(format!(
+                    "{them} and {me} belong to different clusters: check the peer addresses"
+                ));
             }
             if self.to != own.node {
-                return Some(format!("{them} took this address for node {}'s, but {me} listens here", self.to));
+                return Some(format!(
+                    "{them} took this address for node {}'s, but {me} listens here",
+                    self.to
+                ));
             }
             if self.from.node == own.node {
-                return Some(format!("{them} has dialled a node with its own id: ids have to be unique"));
+                return Some(format!(
+                    "{them} has dialled a node with its own id: ids have to be unique"
+                ));
             }
         }
         if self.from.policy != own.policy {
             let p = &self.from.policy;
             let q = &own.policy;
             return Some(format!(
-                "{them} decides conflicts by {p}, {me} by {q}: start all nodes with the same --conflicts"
+                "{them} decides conflicts by {p}, {me} by {q}: start all nodes with the same \
+                 --conflicts"
             ));
         }
         None
@@ -140,7 +148,10 @@ fn choose_version(shared: &Shared, them: &str, theirs: &NodeInfo) -> Result<u16,
     own.common(theirs.versions).ok_or_else(|| {
         let me = shared.describe_me();
         let older = if own.max < theirs.versions.max { &me } else { them };
-        format!("{them} speaks {} of the protocol, and {me} {own}: start {older} with a newer release", theirs.versions)
+        format!(
+            "{them} speaks {} of the protocol, and {me} {own}: start {older} with a newer release",
+            theirs.versions
+        )
     })
 }
 
@@ -168,7 +179,9 @@ pub(super) async fn dial(
         reply = from_payload(&reader.recv().await?)?;
     }
     match reply {
-        HelloReply::HasStart(_) => Err(invalid("the peer asks for a second start".to_owned()).into()),
+        HelloReply::HasStart(_) => {
+            Err(invalid("the peer asks for a second start".to_owned()).into())
+        }
         HelloReply::Accepted { run, info, proof, has_start } => {
             let refused = |why: String| {
                 shared.refusals.add_by_me(to, &why);
@@ -176,9 +189,13 @@ pub(super) async fn dial(
             };
             let mismatch = certificate_mismatch(them, &info.name, certificate.as_ref())
                 .or_else(|| shared.key_mismatch(them, &hello.reply_statement(run, &info), proof));
-            let version = mismatch.map_or_else(|| choose_version(shared, them, &info), Err).map_err(refused)?;
+            let version = mismatch
+                .map_or_else(|| choose_version(shared, them, &info), Err)
+                .map_err(refused)?;
             let admission = shared.admission(to, &info, purpose);
-            if let Admission::Refused(why) = shared.admit_start(admission, to, &info, hello.known_start, has_start)? {
+            if let Admission::Refused(why) =
+                shared.admit_start(admission, to, &info, hello.known_start, has_start)?
+            {
                 return Err(refused(why));
             }
             let peer = AdmittedPeer { id: to, run, name: info.name.clone(), version };
@@ -191,7 +208,9 @@ pub(super) async fn dial(
         HelloReply::Refused { why, removed } => {
             // Such refusals can end this node's membership, so they have to come from the peer
             // itself.
-            let is_peer = |certificate: PeerCertificate| shared.name(to).is_some_and(|name| certificate.is_of(&name));
+            let is_peer = |certificate: PeerCertificate| {
+                shared.name(to).is_some_and(|name| certificate.is_of(&name))
+            };
             let as_removed = removed && certificate.is_none_or(is_peer);
             shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed });
             Err(DialError::Refused(why))
@@ -210,7 +229,8 @@ async fn dial_tls(
         Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
             let why = format!(
-                "{them} does not shake hands by TLS: unless it has just stopped, start all nodes with --peer-cert, or none"
+                "{them} does not shake hands by TLS: unless it has just stopped, start all nodes \
+                 with --peer-cert, or none"
             );
             shared.refusals.add_by_me(to, &why);
             Err(DialError::Refused(why))
@@ -225,7 +245,9 @@ fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> Dial
     let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
     let why = format!("{them} and {me} do not trust each other's certificates: {cause}");
     match cause {
-        AlertReceived(_) => shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed: false }),
+        AlertReceived(_) => {
+            shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed: false })
+        }
         _ => shared.refusals.add_by_me(to, &why),
     }
     DialError::Refused(why)
@@ -233,12 +255,18 @@ fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> Dial
 
 /// Returns an error line if a peer's certificate lacks the name that the peer gives. Without TLS
 /// there is none.
-fn certificate_mismatch(them: &str, name: &str, certificate: Option<&PeerCertificate>) -> Option<String> {
+fn certificate_mismatch(
+    them: &str,
+    name: &str,
+    certificate: Option<&PeerCertificate>,
+) -> Option<String> {
     if certificate?.is_of(name) {
         return None;
     }
     let name = certificate_name(&name.escape_debug().to_string());
-    Some(format!("{them} shows a certificate that does not have the DNS name {name}: give each node its own"))
+    Some(format!(
+        "{them} shows a certificate that does not have the DNS name {name}: give each node its own"
+    ))
 }
 
 /// Accepts connections of peers until the task is aborted.
@@ -286,13 +314,16 @@ async fn accept(
 ) -> io::Result<()> {
     let from = stream.from;
     let place = shared.incoming.arrive();
-    let Some((certificate, mut reader, mut writer)) = accept_tls(shared, stream).await? else { return Ok(()) };
+    let Some((certificate, mut reader, mut writer)) = accept_tls(shared, stream).await? else {
+        return Ok(());
+    };
     let mut buffer = BytesMut::with_capacity(HELLO_LEN_MAX);
     let payload = match read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
         Ok(payload) => payload,
         Err(e) => {
             if shared.tls.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
-                let why = "it speaks TLS, and this node does not: start all nodes with --peer-cert, or none";
+                let why = "it speaks TLS, and this node does not: start all nodes with \
+                    --peer-cert, or none";
                 shared.rejected.add(from, why);
             }
             return end_garbage(e, &buffer, reader, writer).await;
@@ -308,7 +339,11 @@ async fn accept(
     // A node may have to wait below, and must not be evicted meanwhile.
     let _permit = if mismatch.is_none() {
         drop(unproven);
-        Some(permits.try_acquire().map_err(|_| io::Error::other("too many handshakes are under way"))?)
+        Some(
+            permits
+                .try_acquire()
+                .map_err(|_| io::Error::other("too many handshakes are under way"))?,
+        )
     } else {
         None
     };
@@ -321,14 +356,17 @@ async fn accept(
     }
     let mismatch = mismatch.or_else(|| hello.mismatch(shared));
     // The removed nodes are this cluster's: another cluster's node may have the same id.
-    let removal = shared.removal(peer).filter(|_| mismatch.is_none() && hello.from.cluster == me.cluster);
+    let removal =
+        shared.removal(peer).filter(|_| mismatch.is_none() && hello.from.cluster == me.cluster);
     let is_removed = removal.is_some();
-    let (version, admission) = match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err)
-    {
-        Ok(version) => (version, wait_for_admission(shared, &hello).await),
-        Err(why) => (0, Admission::Refused(why)),
-    };
-    let known = shared.last_start(peer, hello.purpose).filter(|_| !matches!(admission, Admission::Refused(_)));
+    let (version, admission) =
+        match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err) {
+            Ok(version) => (version, wait_for_admission(shared, &hello).await),
+            Err(why) => (0, Admission::Refused(why)),
+        };
+    let known = shared
+        .last_start(peer, hello.purpose)
+        .filter(|_| !matches!(admission, Admission::Refused(_)));
     let has_known = match known.zip(hello.info.start) {
         // This costs a few round trips, only in the first handshakes after a start.
         Some((known, start)) if start != known => {
@@ -367,14 +405,16 @@ async fn accept(
     if is_anybody {
         info = NodeInfo { name: info.name, versions: info.versions, ..NodeInfo::default() };
     }
-    let admitted = AdmittedPeer { id: peer, run: hello.from.run, name: hello.info.name.clone(), version };
+    let admitted =
+        AdmittedPeer { id: peer, run: hello.from.run, name: hello.info.name.clone(), version };
     let proof = shared.prove(&hello.reply_statement(me.run, &info));
     let member = Some(peer).filter(|_| admission == Admission::Member && !is_anybody);
     if member.is_some() {
         shared.set_caller_info(peer, hello.info);
     }
     let has_start = hello.known_start.is_none_or(|start| shared.has_start(start));
-    send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof, has_start }).await?;
+    send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof, has_start })
+        .await?;
     let replaced = shared.incoming.add(place, member, hello.purpose);
     let reader = shared.reader(peer, hello.purpose, reader, buffer).until(replaced);
     let _ = acceptor.send(shared.link(admitted, hello.purpose, reader, writer)).await;
@@ -439,7 +479,12 @@ async fn refuse_without_tls(
 }
 
 /// Ends a connection that did not begin with a handshake. Only HTTP clients get an answer.
-async fn end_garbage(why: io::Error, begun: &[u8], mut reader: ReadHalf, mut writer: WriteHalf) -> io::Result<()> {
+async fn end_garbage(
+    why: io::Error,
+    begun: &[u8],
+    mut reader: ReadHalf,
+    mut writer: WriteHalf,
+) -> io::Result<()> {
     if !HTTP_METHODS.iter().any(|method| begun.starts_with(method)) {
         return Err(why);
     }

@@ -40,7 +40,11 @@ pub fn encode_frame(payload: &[u8], out: &mut BytesMut) -> io::Result<()> {
 }
 
 /// Reads the payload of one frame. Fails if the payload is longer than `max`.
-pub async fn read_frame(reader: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut, max: usize) -> io::Result<Bytes> {
+pub async fn read_frame(
+    reader: &mut (impl AsyncRead + Unpin),
+    buffer: &mut BytesMut,
+    max: usize,
+) -> io::Result<Bytes> {
     fill(reader, buffer, HEADER_LEN).await?;
     let len = u32::from_le_bytes(buffer[0..4].try_into().expect("four bytes")) as usize;
     let crc = u32::from_le_bytes(buffer[4..8].try_into().expect("four bytes"));
@@ -56,7 +60,11 @@ pub async fn read_frame(reader: &mut (impl AsyncRead + Unpin), buffer: &mut Byte
     Ok(payload)
 }
 
-async fn fill(reader: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut, len: usize) -> io::Result<()> {
+async fn fill(
+    reader: &mut (impl AsyncRead + Unpin),
+    buffer: &mut BytesMut,
+    len: usize,
+) -> io::Result<()> {
     while buffer.len() < len {
         // Not `len` at once: a peer may claim any length, and has to send the bytes first.
         if buffer.capacity() - buffer.len() == 0 {
@@ -124,7 +132,16 @@ impl LinkReader {
         faults: FaultTable,
         guard: LinkGuard,
     ) -> Self {
-        Self { peer, reader, buffer, len_max, replaced: Arc::default(), faults, guard, held: VecDeque::new() }
+        Self {
+            peer,
+            reader,
+            buffer,
+            len_max,
+            replaced: Arc::default(),
+            faults,
+            guard,
+            held: VecDeque::new(),
+        }
     }
 
     /// Reads no more frames after this notification.
@@ -176,7 +193,11 @@ impl LinkReader {
 
     /// Returns whether to read on while the first frame is held back. Not after an error.
     fn has_room(&self) -> bool {
-        let bytes = self.held.iter().map(|(frame, _)| frame.as_ref().ok().map(Bytes::len)).sum::<Option<usize>>();
+        let bytes = self
+            .held
+            .iter()
+            .map(|(frame, _)| frame.as_ref().ok().map(Bytes::len))
+            .sum::<Option<usize>>();
         self.held[0].1 > Instant::now()
             && self.held.len() < READ_AHEAD_LEN_MAX
             && bytes.is_some_and(|bytes| bytes < HELD_BYTES_MAX)
@@ -206,8 +227,20 @@ struct HeldFrames {
 }
 
 impl LinkWriter {
-    pub(super) fn new(peer: NodeId, writer: WriteHalf, faults: FaultTable, guard: LinkGuard) -> Self {
-        Self { peer, faults, guard, writer: Some(writer), held: Arc::default(), out: BytesMut::new() }
+    pub(super) fn new(
+        peer: NodeId,
+        writer: WriteHalf,
+        faults: FaultTable,
+        guard: LinkGuard,
+    ) -> Self {
+        Self {
+            peer,
+            faults,
+            guard,
+            writer: Some(writer),
+            held: Arc::default(),
+            out: BytesMut::new(),
+        }
     }
 
     /// Hands one frame to the kernel. After an error, or if this is cancelled, the peer cannot have
@@ -268,7 +301,12 @@ impl LinkWriter {
 }
 
 /// Sends the held frames, each when it is due.
-async fn drain(held: Arc<Mutex<HeldFrames>>, mut writer: WriteHalf, peer: NodeId, faults: FaultTable) {
+async fn drain(
+    held: Arc<Mutex<HeldFrames>>,
+    mut writer: WriteHalf,
+    peer: NodeId,
+    faults: FaultTable,
+) {
     loop {
         let (frame, due) = {
             let mut held = held.lock().expect("no panic while held");

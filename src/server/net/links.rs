@@ -23,8 +23,8 @@ use super::handshake;
 use super::identity::describe;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
 use super::peers::{
-    Admission, AdmissionRule, LinkGuard, OpenLinks, RefusalLog, Refusals, RejectedConnections, RejectedTraffic,
-    RemovedNodes,
+    Admission, AdmissionRule, LinkGuard, OpenLinks, RefusalLog, Refusals, RejectedConnections,
+    RejectedTraffic, RemovedNodes,
 };
 use super::tls::PeerTls;
 use crate::world::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
@@ -34,8 +34,8 @@ pub use super::peers::LEAVE_TIMEOUT;
 
 /// The advice for a node whose directory is lost or damaged. An earlier copy of the directory is no
 /// cure: the node would forget writes that it has acknowledged since, and they could be lost.
-pub const REPLACE_NODE: &str = "start the node with an empty --data, with --replace, and with other nodes as --seeds. \
-    If no majority of the nodes is left, see `quorate restore --help`";
+pub const REPLACE_NODE: &str = "start the node with an empty --data, with --replace, and with \
+    other nodes as --seeds. If no majority of the nodes is left, see `quorate restore --help`";
 
 /// Accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
@@ -248,7 +248,13 @@ impl Links {
 
     /// Refuses peers from now on that do not speak the cluster version (protocol V2).
     pub fn require_version(&self, version: u16) {
-        if let Some(own) = self.shared.infos.lock().expect("no panic while held").get_mut(&self.shared.identity.node) {
+        if let Some(own) = self
+            .shared
+            .infos
+            .lock()
+            .expect("no panic while held")
+            .get_mut(&self.shared.identity.node)
+        {
             own.versions.min = own.versions.min.max(version);
         }
     }
@@ -270,7 +276,8 @@ impl Links {
 
     /// Dials a peer from now on where this incarnation was found, unless the incarnation is a copy.
     pub async fn relocate(&self, peer: NodeId, incarnation: u64, address: &str) {
-        if let Some(known) = self.shared.last_start(peer, Purpose::Probe).filter(|known| *known != incarnation)
+        if let Some(known) =
+            self.shared.last_start(peer, Purpose::Probe).filter(|known| *known != incarnation)
             && self.shared.check_succession(peer, known, incarnation).await.is_err()
         {
             return;
@@ -331,7 +338,12 @@ impl Links {
 
 impl Shared {
     pub(super) fn own_info(&self) -> NodeInfo {
-        self.infos.lock().expect("no panic while held").get(&self.identity.node).cloned().unwrap_or_default()
+        self.infos
+            .lock()
+            .expect("no panic while held")
+            .get(&self.identity.node)
+            .cloned()
+            .unwrap_or_default()
     }
 
     pub(super) fn set_info(&self, node: NodeId, info: NodeInfo) {
@@ -346,14 +358,26 @@ impl Shared {
         self.set_info(peer, info);
     }
 
-    pub(super) fn reader(&self, peer: NodeId, purpose: Purpose, reader: ReadHalf, buffer: BytesMut) -> LinkReader {
+    pub(super) fn reader(
+        &self,
+        peer: NodeId,
+        purpose: Purpose,
+        reader: ReadHalf,
+        buffer: BytesMut,
+    ) -> LinkReader {
         let len_max = if purpose.is_brief() { BRIEF_LEN_MAX } else { FRAME_LEN_MAX };
         let guard = LinkGuard::new(self.removed.for_purpose(purpose));
         LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), guard)
     }
 
     /// Makes a link of a connection whose handshake has succeeded.
-    pub(super) fn link(&self, peer: AdmittedPeer, purpose: Purpose, reader: LinkReader, writer: WriteHalf) -> Link {
+    pub(super) fn link(
+        &self,
+        peer: AdmittedPeer,
+        purpose: Purpose,
+        reader: LinkReader,
+        writer: WriteHalf,
+    ) -> Link {
         let AdmittedPeer { id: peer, run: peer_run, name: peer_name, version } = peer;
         let guard = self.open.guard(peer, self.removed.for_purpose(purpose));
         let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
@@ -376,12 +400,20 @@ impl Shared {
     }
 
     /// Returns one line for both operators if a peer has not proved that it has the cluster's key.
-    pub(super) fn key_mismatch(&self, peer: &str, statement: &[u8], proof: Option<KeyProof>) -> Option<String> {
+    pub(super) fn key_mismatch(
+        &self,
+        peer: &str,
+        statement: &[u8],
+        proof: Option<KeyProof>,
+    ) -> Option<String> {
         let keys = self.keys.as_ref()?.load();
         let is_proved = proof.is_some_and(|proof| keys.is_proved(statement, &proof));
         (!is_proved).then(|| {
             let me = self.describe_me();
-            format!("{peer} and {me} have different cluster keys: give all nodes the same --cluster-key-file")
+            format!(
+                "{peer} and {me} have different cluster keys: give all nodes the same \
+                 --cluster-key-file"
+            )
         })
     }
 
@@ -409,12 +441,18 @@ impl Shared {
     async fn find_incarnation(&self, peer: NodeId, start: u64) -> Incarnation {
         let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned();
         let Some(address) = address else { return Incarnation::Gone };
-        let Ok(Ok(stream)) = timeout(INCARNATION_TIMEOUT, self.transport.connect(&address)).await else {
+        let Ok(Ok(stream)) = timeout(INCARNATION_TIMEOUT, self.transport.connect(&address)).await
+        else {
             return Incarnation::Gone;
         };
         // With any other purpose, two nodes that have both restarted would check each other
         // endlessly.
-        match timeout(INCARNATION_TIMEOUT, handshake::dial(self, NO_ID, &address, stream, Purpose::Founding)).await {
+        match timeout(
+            INCARNATION_TIMEOUT,
+            handshake::dial(self, NO_ID, &address, stream, Purpose::Founding),
+        )
+        .await
+        {
             Ok(Ok(link)) if link.peer_run == start => Incarnation::Running(address),
             Ok(_) => Incarnation::Gone,
             Err(_) => Incarnation::Unresponsive(address),
@@ -422,7 +460,12 @@ impl Shared {
     }
 
     /// Checks that a new incarnation of a peer may take the place of the known one (protocol T9).
-    pub(super) async fn check_succession(&self, peer: NodeId, known: u64, new: u64) -> Result<(), DialError> {
+    pub(super) async fn check_succession(
+        &self,
+        peer: NodeId,
+        known: u64,
+        new: u64,
+    ) -> Result<(), DialError> {
         let copies = || self.copies.lock().expect("no panic while held");
         if let Some((_, why)) = copies().iter().find(|(copy, _)| *copy == new) {
             return Err(DialError::Refused(why.clone()));
@@ -436,10 +479,13 @@ impl Shared {
                 copies.truncate(COPIES_MAX);
                 Err(DialError::Refused(why))
             }
-            Incarnation::Unresponsive(address) => Err(DialError::Unreachable(io::Error::other(format!(
-                "a new process of node {peer} has to wait, because the former one may be paused: {address} accepts \
-                 connections, but does not respond. If the node has moved, stop whatever listens there"
-            )))),
+            Incarnation::Unresponsive(address) => {
+                Err(DialError::Unreachable(io::Error::other(format!(
+                    "a new process of node {peer} has to wait, because the former one may be \
+                     paused: {address} accepts connections, but does not respond. If the node has \
+                     moved, stop whatever listens there"
+                ))))
+            }
         }
     }
 
@@ -459,7 +505,9 @@ impl Shared {
             Admission::Guest | Admission::Later => known.is_some(),
             Admission::Refused(_) => false,
         };
-        let (true, Some(rule), Some(start)) = (is_checked, self.rule.get(), info.start) else { return Ok(admission) };
+        let (true, Some(rule), Some(start)) = (is_checked, self.rule.get(), info.start) else {
+            return Ok(admission);
+        };
         if !has_known {
             let why = match self.leader_source.get().and_then(|leader| leader()) {
                 Some(leader) if leader != peer => older_copy(peer),
@@ -469,7 +517,9 @@ impl Shared {
         }
         // Two copies of a directory have the same past. Only the first one to answer continues it.
         if !rule.note_start(peer, known, start) {
-            return Err(io::Error::other(format!("another process has spoken as node {peer} meanwhile")));
+            return Err(io::Error::other(format!(
+                "another process has spoken as node {peer} meanwhile"
+            )));
         }
         if known.is_some_and(|known| known != start) {
             // The process before this one may still run, on another copy.
@@ -528,20 +578,27 @@ impl IncomingLinks {
 
     fn close(&self, member: NodeId, purpose: Purpose) {
         let links = self.read.lock().expect("no panic while held").remove(&(Some(member), purpose));
-        links.unwrap_or_default().values().filter_map(Weak::upgrade).for_each(|link| link.notify_one());
+        links
+            .unwrap_or_default()
+            .values()
+            .filter_map(Weak::upgrade)
+            .for_each(|link| link.notify_one());
     }
 }
 
 /// Returns the line for the operator of a node that was removed.
 pub fn removed_from_cluster(node: NodeId) -> String {
-    format!("node {node} was removed from this cluster, which is final: with an empty --data it joins as a new node")
+    format!(
+        "node {node} was removed from this cluster, which is final: with an empty --data it joins \
+         as a new node"
+    )
 }
 
 /// Returns the line for the operator of a node whose directory has gone back in time.
 pub fn older_copy(node: NodeId) -> String {
     format!(
-        "node {node} runs on an older copy of its data directory, or has run on one, and may no longer know what it \
-         has acknowledged: {REPLACE_NODE}"
+        "node {node} runs on an older copy of its data directory, or has run on one, and may no \
+         longer know what it has acknowledged: {REPLACE_NODE}"
     )
 }
 
@@ -549,9 +606,9 @@ pub fn older_copy(node: NodeId) -> String {
 /// that copy would take the quorum from the nodes that serve.
 fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
     format!(
-        "node {node} runs on an older copy of its data directory, and node {me} has no leader without it, so \
-         acknowledged writes may be lost. Keep all data directories, and start the nodes that are down. If this \
-         message remains, you have to choose. {}",
+        "node {node} runs on an older copy of its data directory, and node {me} has no leader \
+         without it, so acknowledged writes may be lost. Keep all data directories, and start the \
+         nodes that are down. If this message remains, you have to choose. {}",
         choose_history(me)
     )
 }
@@ -559,18 +616,19 @@ fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
 /// Returns the advice for a cluster whose leader may lack writes that the node `me` has.
 pub fn choose_history(me: NodeId) -> String {
     format!(
-        "To keep the writes that node {me} has, stop all nodes and use `quorate restore --from` with the directory \
-         of node {me}. To keep the writes of the nodes that still serve instead, run `quorate cluster remove {me}` at \
-         one of them, and restart node {me} with an empty --data"
+        "To keep the writes that node {me} has, stop all nodes and use `quorate restore --from` \
+         with the directory of node {me}. To keep the writes of the nodes that still serve \
+         instead, run `quorate cluster remove {me}` at one of them, and restart node {me} with an \
+         empty --data"
     )
 }
 
 /// Returns the message about a process that runs on a copy of a running node's data directory.
 pub fn running_twice(node: NodeId, address: &str) -> String {
     format!(
-        "node {node} is still running at {address}, so a second process on a copy of its data directory is rejected: \
-         stop the copy, and leave the running node as it is. For a drill, turn the copy into a separate cluster \
-         with `quorate restore --from`"
+        "node {node} is still running at {address}, so a second process on a copy of its data \
+         directory is rejected: stop the copy, and leave the running node as it is. For a drill, \
+         turn the copy into a separate cluster with `quorate restore --from`"
     )
 }
 

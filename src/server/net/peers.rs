@@ -103,7 +103,9 @@ impl RefusalLog {
     pub(super) fn add_by_me(&self, peer: NodeId, why: &str) {
         self.0.send_if_modified(|all| {
             let known = all.by_me.get(&peer);
-            if known.is_some_and(|known| known == why) || (known.is_none() && all.by_me.len() >= REFUSALS_MAX) {
+            if known.is_some_and(|known| known == why)
+                || (known.is_none() && all.by_me.len() >= REFUSALS_MAX)
+            {
                 return false;
             }
             tracing::warn!(peer, "handshake refused: {why}");
@@ -119,7 +121,8 @@ impl RefusalLog {
     /// Forgets the refusals of a peer, after a handshake that has succeeded.
     pub(super) fn clear(&self, peer: NodeId) {
         self.0.send_if_modified(|all| {
-            let [by_peer, by_me] = [all.by_peers.remove(&peer).is_some(), all.by_me.remove(&peer).is_some()];
+            let [by_peer, by_me] =
+                [all.by_peers.remove(&peer).is_some(), all.by_me.remove(&peer).is_some()];
             by_peer || by_me
         });
     }
@@ -180,19 +183,26 @@ impl RemovedNodes {
 
     /// Returns the set as an open connection sees it.
     pub(super) fn for_purpose(&self, purpose: Purpose) -> Self {
-        Self { delay: if purpose == Purpose::Operations { LEAVE_TIMEOUT } else { Duration::ZERO }, ..self.clone() }
+        Self {
+            delay: if purpose == Purpose::Operations { LEAVE_TIMEOUT } else { Duration::ZERO },
+            ..self.clone()
+        }
     }
 
     pub(super) fn contains(&self, node: NodeId) -> bool {
         let since = || self.since.read().expect("no panic while held").get(&node).copied();
-        self.is_used.load(Ordering::Acquire) && since().is_some_and(|since| since.elapsed() >= self.delay)
+        self.is_used.load(Ordering::Acquire)
+            && since().is_some_and(|since| since.elapsed() >= self.delay)
     }
 
     /// Fails if the node was removed.
     pub(super) fn check(&self, node: NodeId) -> io::Result<()> {
         match self.contains(node) {
             false => Ok(()),
-            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, format!("node {node} was removed"))),
+            true => Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                format!("node {node} was removed"),
+            )),
         }
     }
 }
@@ -214,7 +224,10 @@ impl LinkGuard {
     pub(super) fn check(&self, peer: NodeId) -> io::Result<()> {
         match self.is_ended.load(Ordering::Relaxed) {
             false => self.removed.check(peer),
-            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, format!("node {peer} has to dial again"))),
+            true => Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                format!("node {peer} has to dial again"),
+            )),
         }
     }
 }

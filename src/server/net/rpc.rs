@@ -118,7 +118,8 @@ impl RpcClient {
         }
         let (answer, answered) = oneshot::channel();
         let state = AtomicU8::new(QUEUED);
-        let request = Arc::new(Request { payload, deadline, state, answer: Mutex::new(Some(answer)) });
+        let request =
+            Arc::new(Request { payload, deadline, state, answer: Mutex::new(Some(answer)) });
         if self.queue.try_send(request.clone()).is_err() {
             return Err(RpcError::Overloaded);
         }
@@ -136,7 +137,8 @@ impl RpcQueue {
     pub async fn wait(&mut self) -> bool {
         while self.first.is_none() {
             let Some(request) = self.queue.recv().await else { return false };
-            self.first = Some(request).filter(|request| request.state.load(Ordering::Acquire) == QUEUED);
+            self.first =
+                Some(request).filter(|request| request.state.load(Ordering::Acquire) == QUEUED);
         }
         true
     }
@@ -153,8 +155,16 @@ impl RpcQueue {
 
     /// Sends the requests over a connection until it breaks or is closed for a late answer, or all
     /// clients are gone. Calls `on_answer` at each answer.
-    pub async fn carry(&mut self, link: Link, late: LateAnswer, on_answer: impl Fn() + Send + 'static) {
-        let in_flight = Arc::new(Mutex::new(InFlight { requests: BTreeMap::new(), last_answer: Instant::now() }));
+    pub async fn carry(
+        &mut self,
+        link: Link,
+        late: LateAnswer,
+        on_answer: impl Fn() + Send + 'static,
+    ) {
+        let in_flight = Arc::new(Mutex::new(InFlight {
+            requests: BTreeMap::new(),
+            last_answer: Instant::now(),
+        }));
         let Link { reader, mut writer, .. } = link;
         let mut reading = JoinSet::new();
         reading.spawn(read_answers(reader, on_answer, in_flight.clone()));
@@ -182,7 +192,14 @@ impl RpcQueue {
 
     /// Dials a peer and sends the requests over this connection. While the peer does not answer the
     /// dial, requests fail at once.
-    async fn connect(mut self, links: Links, peer: NodeId, addr: String, purpose: Purpose, late: LateAnswer) {
+    async fn connect(
+        mut self,
+        links: Links,
+        peer: NodeId,
+        addr: String,
+        purpose: Purpose,
+        late: LateAnswer,
+    ) {
         let mut is_silent = false;
         loop {
             let fail_all = async {
@@ -231,7 +248,13 @@ impl RpcClients {
         for (peer, addr) in peers {
             let client = former.remove(&peer).filter(RpcClient::is_open).unwrap_or_else(|| {
                 let (client, queue) = client(self.queue_len_max);
-                tokio::spawn(queue.connect(self.links.clone(), peer, addr, self.purpose, self.late));
+                tokio::spawn(queue.connect(
+                    self.links.clone(),
+                    peer,
+                    addr,
+                    self.purpose,
+                    self.late,
+                ));
                 client
             });
             open.insert(peer, client);
@@ -281,7 +304,11 @@ async fn send(
     if payloads.is_empty() { Ok(()) } else { writer.send_all(&payloads).await }
 }
 
-async fn read_answers(mut reader: LinkReader, on_answer: impl Fn(), in_flight: Arc<Mutex<InFlight>>) {
+async fn read_answers(
+    mut reader: LinkReader,
+    on_answer: impl Fn(),
+    in_flight: Arc<Mutex<InFlight>>,
+) {
     while let Ok(bytes) = reader.recv().await {
         on_answer();
         let Some((id, answer)) = split_id(bytes) else { return };
@@ -330,7 +357,8 @@ where
     let writing = async move {
         let mut batch = Vec::new();
         while answered.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
-            let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) = batch.drain(..).unzip();
+            let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) =
+                batch.drain(..).unzip();
             if writer.send_all(&payloads).await.is_err() {
                 return;
             }

@@ -12,16 +12,23 @@ use std::task::{Context, Poll};
 use std::{fmt, fs, io};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::{
+    Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use tokio_rustls::rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
 };
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use tokio_rustls::rustls::server::{
+    NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
+};
 use tokio_rustls::rustls::{
-    self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme, version,
+    self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
+    version,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use x509_cert::Certificate;
@@ -42,8 +49,13 @@ pub enum TlsError {
 
 /// Reads the configuration of the server for clients. With a `client_ca`, only clients with a
 /// certificate of this authority are accepted.
-pub fn http_server_config(cert: &Path, key: &Path, client_ca: Option<&Path>) -> Result<ServerConfig, TlsError> {
-    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+pub fn http_server_config(
+    cert: &Path,
+    key: &Path,
+    client_ca: Option<&Path>,
+) -> Result<ServerConfig, TlsError> {
+    let builder =
+        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.expect("the provider knows the usual versions");
     let builder = match client_ca {
         None => builder.with_no_client_auth(),
@@ -54,7 +66,8 @@ pub fn http_server_config(cert: &Path, key: &Path, client_ca: Option<&Path>) -> 
         }
     };
     let config = builder.with_single_cert(certificates(cert)?, private_key(key)?);
-    let mut config = config.map_err(|e| unfit(cert, format!("{e} (its key: {})", key.display())))?;
+    let mut config =
+        config.map_err(|e| unfit(cert, format!("{e} (its key: {})", key.display())))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -62,7 +75,9 @@ pub fn http_server_config(cert: &Path, key: &Path, client_ca: Option<&Path>) -> 
 /// Reads a chain of certificates, the node's own first.
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem = read(file)?;
-    let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>().map_err(|e| unfit(file, e))?;
+    let chain = CertificateDer::pem_slice_iter(&pem)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|e| unfit(file, e))?;
     if chain.is_empty() {
         return Err(TlsError::Missing { file: file.display().to_string(), what: "certificate" });
     }
@@ -99,7 +114,8 @@ fn provider() -> Arc<CryptoProvider> {
 
 fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     #[allow(clippy::disallowed_methods, reason = "certificates are left out of the simulation")]
-    fs::read(file).map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })
+    fs::read(file)
+        .map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })
 }
 
 fn unfit(file: &Path, why: impl ToString) -> TlsError {
@@ -129,20 +145,26 @@ impl PeerTls {
             let name = certificate_name(me);
             return Err(unfit(
                 cert,
-                format!("it does not have the DNS name {name}: use a certificate that has, or another --name"),
+                format!(
+                    "it does not have the DNS name {name}: use a certificate that has, or another \
+                     --name"
+                ),
             ));
         }
         let pair = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
         let versions = [&version::TLS13];
         let known = "the provider knows TLS 1.3";
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider()).build();
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider())
+                .build();
         let mut accepting = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
             .expect(known)
             .with_client_cert_verifier(verifier.map_err(|e| unfit(ca, e))?)
             .with_single_cert(chain.clone(), private_key(key)?)
             .map_err(pair)?;
-        let verifier = AuthorityVerifier { roots, algorithms: provider().signature_verification_algorithms };
+        let verifier =
+            AuthorityVerifier { roots, algorithms: provider().signature_verification_algorithms };
         let mut dialling = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
             .expect(known)
@@ -182,7 +204,8 @@ impl PeerTls {
 impl PeerCertificate {
     pub(super) fn is_of(&self, node: &str) -> bool {
         let Ok(cert) = ParsedCertificate::try_from(&self.0) else { return false };
-        ServerName::try_from(certificate_name(node)).is_ok_and(|name| verify_server_name(&cert, &name).is_ok())
+        ServerName::try_from(certificate_name(node))
+            .is_ok_and(|name| verify_server_name(&cert, &name).is_ok())
     }
 }
 
@@ -213,7 +236,13 @@ impl ServerCertVerifier for AuthorityVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let cert = ParsedCertificate::try_from(cert)?;
-        verify_server_cert_signed_by_trust_anchor(&cert, &self.roots, chain, now, self.algorithms.all)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &cert,
+            &self.roots,
+            chain,
+            now,
+            self.algorithms.all,
+        )?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -258,13 +287,21 @@ impl Duplex {
 }
 
 impl AsyncRead for Duplex {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.reader).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Duplex {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.writer()?.poll_write(cx, bytes)
     }
 
@@ -287,7 +324,11 @@ fn split(stream: TlsStream<Duplex>) -> io::Result<(PeerCertificate, ReadHalf, Wr
     // Both configurations demand a certificate: without one the handshake has failed.
     let certificate = certificate.ok_or(io::ErrorKind::InvalidData)?;
     let session = Arc::new(Mutex::new(stream));
-    Ok((PeerCertificate(certificate.into_owned()), Box::new(Reader(session.clone())), Box::new(Writer(session))))
+    Ok((
+        PeerCertificate(certificate.into_owned()),
+        Box::new(Reader(session.clone())),
+        Box::new(Writer(session)),
+    ))
 }
 
 fn lock(session: &Session) -> MutexGuard<'_, TlsStream<Duplex>> {
@@ -295,13 +336,21 @@ fn lock(session: &Session) -> MutexGuard<'_, TlsStream<Duplex>> {
 }
 
 impl AsyncRead for Reader {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut *lock(&self.0)).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Writer {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut *lock(&self.0)).poll_write(cx, bytes)
     }
 

@@ -28,7 +28,11 @@ pub(super) struct UnprovenPlace {
 
 impl UnprovenConnections {
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { table: Mutex::default(), permits: Arc::new(Semaphore::new(max)), epoch: Instant::now() })
+        Arc::new(Self {
+            table: Mutex::default(),
+            permits: Arc::new(Semaphore::new(max)),
+            epoch: Instant::now(),
+        })
     }
 
     /// Adds a connection that has just arrived. Waits briefly if no other one can give way yet.

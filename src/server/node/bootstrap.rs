@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep};
 use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord, IdentityStore};
 use super::seeds::{
-    EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey, ask, survey,
-    wrong_cluster_id,
+    EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey,
+    ask, survey, wrong_cluster_id,
 };
 use crate::flaws::injected;
 use crate::net::links::{DialError, Links, NO_ID};
@@ -133,7 +133,8 @@ impl Newcomer {
         if version < PROPOSALS_SINCE_VERSION {
             return SeedAnswer::Empty { disk, seeds, objection };
         }
-        let proposal = self.identity.current().commitment.or_else(|| self.own_proposal.borrow().clone());
+        let proposal =
+            self.identity.current().commitment.or_else(|| self.own_proposal.borrow().clone());
         SeedAnswer::Bootstrapping(EmptyNode {
             disk,
             seeds,
@@ -146,21 +147,23 @@ impl Newcomer {
     /// Returns the reason for which this node may not be in a new cluster, if there is one.
     fn objection(&self) -> Option<String> {
         let name = &self.name;
-        let claimed = self.links.refusals().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
+        let claimed =
+            self.links.refusals().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
         match (&self.config.cluster_id, claimed) {
             (_, Some((peer, _))) => Some(format!(
-                "node {peer} takes node {name} for a member of a running cluster, but the disk of node {name} is \
-                 empty: add nodes of that cluster to --seeds. {RESTORE}"
+                "node {peer} takes node {name} for a member of a running cluster, but the disk of \
+                 node {name} is empty: add nodes of that cluster to --seeds. {RESTORE}"
             )),
             (Some(id), None) => Some(format!(
-                "no seed is in a cluster, and node {name} founds none, since it has --cluster-id {id}: add a node of \
-                 that cluster to --seeds, or restore a backup (`quorate restore --help`). For a new, empty cluster, \
-                 leave --cluster-id out"
+                "no seed is in a cluster, and node {name} founds none, since it has --cluster-id \
+                 {id}: add a node of that cluster to --seeds, or restore a backup (`quorate \
+                 restore --help`). For a new, empty cluster, leave --cluster-id out"
             )),
             (None, None) => self.config.expected_nodes().is_none().then(|| {
                 format!(
-                    "node {name} has a single seed, so it only joins, and that seed is in no cluster yet. To \
-                     bootstrap a new cluster, start all of its servers with --bootstrap-expect and their number"
+                    "node {name} has a single seed, so it only joins, and that seed is in no \
+                     cluster yet. To bootstrap a new cluster, start all of its servers with \
+                     --bootstrap-expect and their number"
                 )
             }),
         }
@@ -196,7 +199,11 @@ impl Newcomer {
     async fn ask_all(&self, sightings: &mut Sightings) -> Round {
         let question = self.question(None);
         let config = &self.config;
-        let seeds = if config.seeds.is_empty() { std::slice::from_ref(&self.address) } else { &config.seeds };
+        let seeds = if config.seeds.is_empty() {
+            std::slice::from_ref(&self.address)
+        } else {
+            &config.seeds
+        };
         let ask_seed = async |seed: &String| {
             if *seed != self.address {
                 return survey(&self.links, config, seed, &question).await;
@@ -204,7 +211,8 @@ impl Newcomer {
             // An address that is forwarded to this node may not work from here.
             let run = self.links.identity().run;
             let version = config.versions.max;
-            let reply = SeedReply { name: self.name.clone(), run, version, answer: self.answer(version) };
+            let reply =
+                SeedReply { name: self.name.clone(), run, version, answer: self.answer(version) };
             SeedSurvey { nodes: vec![(seed.clone(), reply)], failures: Vec::new() }
         };
 
@@ -226,13 +234,15 @@ impl Newcomer {
         }
 
         sightings.retain(|_, sighting| !round.has_node(&sighting.name));
-        let ask_again = async |address: &String| (address.clone(), ask(&self.links, address, &question).await);
+        let ask_again =
+            async |address: &String| (address.clone(), ask(&self.links, address, &question).await);
         for (address, result) in join_all(sightings.keys().map(ask_again)).await {
             match result {
                 Ok(reply) => round.add(address, reply),
                 // An empty node has been stopped, which is our advice when there are too many.
                 Err(DialError::Unreachable(error))
-                    if error.kind() == ErrorKind::ConnectionRefused && !sightings[&address].has_cluster =>
+                    if error.kind() == ErrorKind::ConnectionRefused
+                        && !sightings[&address].has_cluster =>
                 {
                     sightings.remove(&address);
                 }
@@ -247,7 +257,11 @@ impl Newcomer {
     }
 
     /// Runs one round of questions, and joins or bootstraps a cluster if the responses allow it.
-    async fn try_to_enter(&self, sightings: &mut Sightings, began: Instant) -> Result<ClusterRecord, Delay> {
+    async fn try_to_enter(
+        &self,
+        sightings: &mut Sightings,
+        began: Instant,
+    ) -> Result<ClusterRecord, Delay> {
         let round = self.ask_all(sightings).await;
         let mut leader = None;
         let mut rejection = round.rejection.clone();
@@ -266,7 +280,9 @@ impl Newcomer {
         if let Some(leader) = leader {
             let own = round.nodes.iter().find(|(_, reply)| reply.run == self.links.identity().run);
             let own = own.filter(|_| self.config.advertise_peer.is_none());
-            return self.join(leader, own.map_or(&self.address, |(address, _)| address).clone()).await;
+            return self
+                .join(leader, own.map_or(&self.address, |(address, _)| address).clone())
+                .await;
         }
         if let Some(why) = rejection {
             return Err(Delay::refused(why));
@@ -289,9 +305,13 @@ impl Newcomer {
         let mut answered = ask(&self.links, leader, &question).await.map(answer);
         if let Ok(SeedAnswer::Leader { others, .. }) = &answered {
             // A voter that reaches only the leader would cost the majority when that one stops.
-            let replies = join_all(others.iter().map(|member| ask(&self.links, member, &question))).await;
-            if let Some((member, Err(why))) = others.iter().zip(replies).find(|(_, reply)| reply.is_err()) {
-                let why = format!("this node joins once it reaches the member at {member}, too ({why})");
+            let replies =
+                join_all(others.iter().map(|member| ask(&self.links, member, &question))).await;
+            if let Some((member, Err(why))) =
+                others.iter().zip(replies).find(|(_, reply)| reply.is_err())
+            {
+                let why =
+                    format!("this node joins once it reaches the member at {member}, too ({why})");
                 return Err(Delay::refused(why));
             }
             answered = ask(&self.links, leader, &self.question(Some(address))).await.map(answer);
@@ -301,7 +321,8 @@ impl Newcomer {
             Ok(SeedAnswer::Wait(why)) | Err(DialError::Refused(why)) => Err(Delay::refused(why)),
             Ok(_) => Err(Delay::brief("the leader is changing")),
             Err(DialError::Unreachable(_)) => Err(Delay::refused(format!(
-                "the cluster's leader does not answer at {leader}: check that TCP reaches that address from here"
+                "the cluster's leader does not answer at {leader}: check that TCP reaches that \
+                 address from here"
             ))),
         }
     }
@@ -310,7 +331,8 @@ impl Newcomer {
     fn check_founders(&self, round: &Round, founders: &[Founder]) -> Result<(), Delay> {
         if !round.silent_seeds.is_empty() {
             return Err(Delay::brief(format!(
-                "no answer from {} of --seeds yet: start those nodes, or check that these resolve to their --peer addresses",
+                "no answer from {} of --seeds yet: start those nodes, or check that these resolve \
+                 to their --peer addresses",
                 round.silent_seeds.join(", ")
             )));
         }
@@ -318,15 +340,25 @@ impl Newcomer {
         let me = &self.name;
         let mut addresses = BTreeMap::new();
         for Founder { member: ClusterMember { name, addr, .. }, state } in founders {
-            let why = if let Some(objection) = state.objection.clone().or_else(|| self.objection()) {
+            let why = if let Some(objection) = state.objection.clone().or_else(|| self.objection())
+            {
                 objection
             } else if state.seeds != self.config.seeds {
                 let theirs = state.seeds.join(",");
-                format!("node {me} and node {name} have different --seeds: make them equal ({name}: {theirs})")
+                format!(
+                    "node {me} and node {name} have different --seeds: make them equal ({name}: \
+                     {theirs})"
+                )
             } else if state.expected != self.config.expected_nodes() {
-                format!("node {me} and node {name} expect different numbers of servers: make --bootstrap-expect equal")
+                format!(
+                    "node {me} and node {name} expect different numbers of servers: make \
+                     --bootstrap-expect equal"
+                )
             } else if let Some(other) = addresses.insert(name, addr) {
-                format!("the seeds {other} and {addr} are both node {name}: give each node its own --name")
+                format!(
+                    "the seeds {other} and {addr} are both node {name}: give each node its own \
+                     --name"
+                )
             } else {
                 continue;
             };
@@ -341,12 +373,14 @@ impl Newcomer {
         let names = list_names(founders.iter().map(|founder| &founder.member));
         Err(Delay::refused(match count < expected {
             true => format!(
-                "--seeds leads to {count} of the {expected} servers that bootstrap the cluster ({names}): start the \
-                 others, and check that --seeds resolves to their --peer addresses"
+                "--seeds leads to {count} of the {expected} servers that bootstrap the cluster \
+                 ({names}): start the others, and check that --seeds resolves to their --peer \
+                 addresses"
             ),
             false => format!(
-                "--seeds leads to {count} empty servers ({names}), more than the expected {expected}: start all of \
-                 them with --bootstrap-expect {count}, or stop all but {expected} until the cluster exists"
+                "--seeds leads to {count} empty servers ({names}), more than the expected \
+                 {expected}: start all of them with --bootstrap-expect {count}, or stop all but \
+                 {expected} until the cluster exists"
             ),
         }))
     }
@@ -365,9 +399,9 @@ impl Newcomer {
         if let Some(commitment) = self.identity.current().commitment {
             if !is_abandoned(&commitment, founders) {
                 return Err(Delay::brief(format!(
-                    "this node has agreed to bootstrap a cluster of {}, and waits for the first of them. If that \
-                     node is gone permanently and none of the others is in a cluster, restart this node with an \
-                     empty --data",
+                    "this node has agreed to bootstrap a cluster of {}, and waits for the first of \
+                     them. If that node is gone permanently and none of the others is in a \
+                     cluster, restart this node with an empty --data",
                     list_names(&commitment.members)
                 )));
             }
@@ -377,38 +411,54 @@ impl Newcomer {
             return self.coordinate(founders);
         }
 
-        if let Some(proposal) = coordinator.state.proposal.clone().filter(|proposal| is_for(proposal, founders)) {
+        if let Some(proposal) =
+            coordinator.state.proposal.clone().filter(|proposal| is_for(proposal, founders))
+        {
             self.commit_to(Some(proposal)).await?;
         }
         let first = &coordinator.member.name;
-        Err(Delay::brief(format!("node {first} has yet to bootstrap the cluster: its log says what it waits for")))
+        Err(Delay::brief(format!(
+            "node {first} has yet to bootstrap the cluster: its log says what it waits for"
+        )))
     }
 
     /// Proposes a cluster of these nodes, and returns its record once all have committed to it.
     fn coordinate(&self, founders: &[Founder]) -> Result<ClusterRecord, Delay> {
         let members = founders.iter().map(|founder| founder.member.clone()).collect::<Vec<_>>();
-        let current = self.own_proposal.borrow().clone().filter(|proposal| is_for(proposal, founders));
-        let proposal =
-            current.unwrap_or_else(|| BootstrapProposal { id: self.world.random(), members: members.clone() });
+        let current =
+            self.own_proposal.borrow().clone().filter(|proposal| is_for(proposal, founders));
+        let proposal = current.unwrap_or_else(|| BootstrapProposal {
+            id: self.world.random(),
+            members: members.clone(),
+        });
         self.own_proposal.send_replace(Some(proposal.clone()));
 
         // A node of version 1 cannot commit. It takes part only with a list of all founders.
         let agrees = |founder: &Founder| {
-            founder.member.version < PROPOSALS_SINCE_VERSION || founder.state.proposal.as_ref() == Some(&proposal)
+            founder.member.version < PROPOSALS_SINCE_VERSION
+                || founder.state.proposal.as_ref() == Some(&proposal)
         };
         if let Some(undecided) = founders[1..].iter().find(|founder| !agrees(founder))
             && !injected!(self.config.flaw_set(), BootstrapUncommitted)
         {
             return Err(Delay::brief(format!(
-                "node {} has not agreed yet to bootstrap a cluster of {}: its log says what it waits for",
+                "node {} has not agreed yet to bootstrap a cluster of {}: its log says what it \
+                 waits for",
                 undecided.member.name,
                 list_names(&members)
             )));
         }
 
         let version = members.iter().map(|member| member.version).fold(u16::MAX, u16::min);
-        let members = (1..).zip(members).map(|(id, member)| (id, ClusterMember { version, ..member })).collect();
-        Ok(ClusterRecord { cluster: format!("{:016x}", self.world.random()), founders: founders.len() as u64, members })
+        let members = (1..)
+            .zip(members)
+            .map(|(id, member)| (id, ClusterMember { version, ..member }))
+            .collect();
+        Ok(ClusterRecord {
+            cluster: format!("{:016x}", self.world.random()),
+            founders: founders.len() as u64,
+            members,
+        })
     }
 
     async fn commit_to(&self, proposal: Option<BootstrapProposal>) -> Result<(), Delay> {
@@ -420,31 +470,45 @@ impl Newcomer {
 
     /// Checks what another node has sent, before it is stored permanently (protocol T2).
     fn check(&self, record: ClusterRecord) -> Result<ClusterRecord, Delay> {
-        let is_sound = record.has_disk(self.disk) && !record.cluster.is_empty() && !record.members.contains_key(&NO_ID);
+        let is_sound = record.has_disk(self.disk)
+            && !record.cluster.is_empty()
+            && !record.members.contains_key(&NO_ID);
         match is_sound && self.config.cluster_id.as_ref().is_none_or(|id| *id == record.cluster) {
             true => Ok(record),
-            false => Err(Delay::refused("a seed has sent the record of another cluster: check --seeds")),
+            false => {
+                Err(Delay::refused("a seed has sent the record of another cluster: check --seeds"))
+            }
         }
     }
 }
 
 /// Checks that the nodes which no longer respond have no cluster, and are too few to bootstrap one.
 fn check_unreachable(round: &Round, sightings: &Sightings) -> Result<(), Delay> {
-    let unreachable = sightings.iter().filter(|(_, sighting)| !round.has_node(&sighting.name)).collect::<Vec<_>>();
-    if unreachable.len() < round.nodes.len() && unreachable.iter().all(|(_, sighting)| !sighting.has_cluster) {
+    let unreachable = sightings
+        .iter()
+        .filter(|(_, sighting)| !round.has_node(&sighting.name))
+        .collect::<Vec<_>>();
+    if unreachable.len() < round.nodes.len()
+        && unreachable.iter().all(|(_, sighting)| !sighting.has_cluster)
+    {
         return Ok(());
     }
-    let nodes = unreachable.iter().map(|(address, sighting)| format!("{} at {address}", sighting.name));
+    let nodes =
+        unreachable.iter().map(|(address, sighting)| format!("{} at {address}", sighting.name));
     Err(Delay::refused(format!(
-        "there may be a cluster already, among servers that no longer respond ({}): bring them back. If they are \
-         gone permanently and you want a new, empty cluster, restart this node",
+        "there may be a cluster already, among servers that no longer respond ({}): bring them \
+         back. If they are gone permanently and you want a new, empty cluster, restart this node",
         nodes.collect::<Vec<_>>().join(", ")
     )))
 }
 
 /// Returns whether a proposal has exactly these nodes, in this order.
 fn is_for(proposal: &BootstrapProposal, founders: &[Founder]) -> bool {
-    proposal.members.iter().map(|member| member.disk).eq(founders.iter().map(|founder| founder.member.disk))
+    proposal
+        .members
+        .iter()
+        .map(|member| member.disk)
+        .eq(founders.iter().map(|founder| founder.member.disk))
 }
 
 /// Returns whether the responses of these empty nodes prove that a proposal has left no cluster,
@@ -454,7 +518,10 @@ fn is_abandoned(proposal: &BootstrapProposal, founders: &[Founder]) -> bool {
     match founders.iter().find(|founder| Some(founder.member.disk) == coordinator_disk) {
         Some(coordinator) => coordinator.state.proposal.as_ref() != Some(proposal),
         // The coordinator may have bootstrapped the cluster before it lost its disk.
-        None => proposal.members.iter().all(|member| founders.iter().any(|founder| founder.member.name == member.name)),
+        None => proposal
+            .members
+            .iter()
+            .all(|member| founders.iter().any(|founder| founder.member.name == member.name)),
     }
 }
 

@@ -26,17 +26,19 @@ impl Config {
     pub(super) fn client_limits(&self) -> ClientLimits {
         let mut warnings = Vec::new();
         let budgeted = Budget::new(self.memory).connections();
-        let for_streams = self.max_streams.map_or(0, |streams| streams + streams / (CONNECTIONS_PER_REQUEST - 1));
+        let for_streams =
+            self.max_streams.map_or(0, |streams| streams + streams / (CONNECTIONS_PER_REQUEST - 1));
         let wanted = self.security.max_connections.unwrap_or(budgeted.admitted.max(for_streams));
 
-        let descriptors = descriptor_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let descriptors =
+            descriptor_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let reserved = DESCRIPTORS_RESERVED.min(descriptors / 2);
         let admitted = wanted.min(descriptors - reserved);
         if admitted < wanted {
             let needed = wanted + DESCRIPTORS_RESERVED;
             warnings.push(format!(
-                "the limit of open files leaves room for {admitted} client connections: raise it to {needed} \
-                 (ulimit -n, LimitNOFILE=), or pass --max-connections {admitted}"
+                "the limit of open files leaves room for {admitted} client connections: raise it \
+                 to {needed} (ulimit -n, LimitNOFILE=), or pass --max-connections {admitted}"
             ));
         }
 
@@ -44,8 +46,8 @@ impl Config {
         if bytes > budgeted.bytes {
             let excess = (bytes - budgeted.bytes).div_ceil(1 << 20);
             warnings.push(format!(
-                "{admitted} client connections may exceed the memory budget by {excess} MiB: raise --memory, or \
-                 remove --max-connections and --max-streams"
+                "{admitted} client connections may exceed the memory budget by {excess} MiB: raise \
+                 --memory, or remove --max-connections and --max-streams"
             ));
         }
 

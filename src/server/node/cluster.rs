@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, Mode, NodeId,
-    NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage, RejectedStatus, Role, quorum_of,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus,
+    Mode, NodeId, NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage, RejectedStatus, Role,
+    quorum_of,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +20,8 @@ use super::identity::{IdentityStore, check_version};
 use super::usage::registry_usage;
 use crate::budget::Budget;
 use crate::cluster::{
-    Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits,
+    Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome, one_more_raises_quorum,
+    promotion_waits,
 };
 use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
@@ -50,7 +52,8 @@ pub struct NodeView {
 impl NodeView {
     fn is_joining(&self) -> bool {
         let me = self.links.identity().node;
-        self.identity.is_joining() && !self.cp.get().is_some_and(|cp| cp.roster().borrow().has_joined(me))
+        self.identity.is_joining()
+            && !self.cp.get().is_some_and(|cp| cp.roster().borrow().has_joined(me))
     }
 
     /// Returns why this node stays a learner, if the reason is a voter that is down.
@@ -59,9 +62,12 @@ impl NodeView {
             return None;
         }
         let status = self.status();
-        let is_learner = status.nodes.iter().any(|node| node.id == status.node && node.role == Role::Learner);
+        let is_learner =
+            status.nodes.iter().any(|node| node.id == status.node && node.role == Role::Learner);
         let down = status.voters().find(|voter| !voter.is_healthy())?;
-        let is_obstacle = is_learner && status.leader.is_some() && one_more_raises_quorum(status.voters().count());
+        let is_obstacle = is_learner
+            && status.leader.is_some()
+            && one_more_raises_quorum(status.voters().count());
         is_obstacle.then(|| promotion_waits(status.node, down.id, &down.name))
     }
 
@@ -73,7 +79,16 @@ impl NodeView {
         let members = self.identity.current().members.into_iter().map(|(id, member)| {
             // Only the log has the roles, and `stays_learner` is what the member has asked for.
             let role = if member.stays_learner { Role::Learner } else { Role::Voter };
-            (id, MemberStatus { name: member.name, peer: member.addr, role, behind: None, disk_stall: None })
+            (
+                id,
+                MemberStatus {
+                    name: member.name,
+                    peer: member.addr,
+                    role,
+                    behind: None,
+                    disk_stall: None,
+                },
+            )
         });
         RaftStatus { members: members.collect(), ..RaftStatus::default() }
     }
@@ -82,7 +97,10 @@ impl NodeView {
         let cp = self.cp.get().map(|raft| raft.memory_used()).unwrap_or_default();
         let ap = self.gossip.memory_used();
         let budget = &self.budget;
-        let share = |used: usize, limit: usize| MemoryShare { used_bytes: used as u64, limit_bytes: limit as u64 };
+        let share = |used: usize, limit: usize| MemoryShare {
+            used_bytes: used as u64,
+            limit_bytes: limit as u64,
+        };
         MemoryStatus {
             budget_bytes: budget.bytes() as u64,
             cp_table: share(cp.table, budget.table()),
@@ -129,14 +147,16 @@ impl Cluster for NodeView {
         let nodes = nodes.collect::<Vec<_>>();
         let voters = nodes.iter().filter(|node| node.role != Role::Learner);
         let quorum = quorum_of(voters.clone().count());
-        let spare_voters = voters.filter(|voter| raft.quorum && voter.is_healthy()).count().saturating_sub(quorum);
+        let spare_voters =
+            voters.filter(|voter| raft.quorum && voter.is_healthy()).count().saturating_sub(quorum);
         ClusterStatus {
             cluster: self.links.identity().cluster.clone(),
             node: me,
             release: RELEASE.to_owned(),
-            cluster_version: cp
-                .as_ref()
-                .map_or_else(|| self.identity.current().version, |cp| cp.roster().borrow().version()),
+            cluster_version: cp.as_ref().map_or_else(
+                || self.identity.current().version,
+                |cp| cp.roster().borrow().version(),
+            ),
             leader: raft.leader,
             quorum: raft.quorum,
             failure_tolerance: Some(spare_voters as u64),
@@ -158,10 +178,12 @@ impl Cluster for NodeView {
     }
 
     fn joining(&self) -> Option<String> {
-        const CATCHING_UP: &str = "this node has not joined its cluster yet: it gets its vote once it has caught up";
+        const CATCHING_UP: &str =
+            "this node has not joined its cluster yet: it gets its vote once it has caught up";
         let rejection = || self.status().nodes.into_iter().find_map(|node| node.refused);
-        self.is_joining()
-            .then(|| self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned()))
+        self.is_joining().then(|| {
+            self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned())
+        })
     }
 
     fn suspension(&self) -> Option<String> {
@@ -188,7 +210,11 @@ impl Cluster for NodeView {
         self.cp.require()?.take_snapshot(deadline).await
     }
 
-    fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+    fn conflicts(
+        &self,
+        after: Option<&RecordId>,
+        limit: usize,
+    ) -> Result<Vec<ConflictRecord>, FailureReason> {
         self.gossip.conflicts(after, limit)
     }
 
@@ -273,7 +299,9 @@ pub async fn redial_refused(links: Links, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
         let refused = links.refusals().borrow().by_me.clone();
-        for (peer, address) in identity.current().addresses().into_iter().filter(|(id, _)| refused.contains_key(id)) {
+        for (peer, address) in
+            identity.current().addresses().into_iter().filter(|(id, _)| refused.contains_key(id))
+        {
             let _ = timeout(REDIAL_PERIOD, links.dial(peer, &address, Purpose::Probe)).await;
         }
     }
@@ -288,7 +316,8 @@ pub async fn follow_budgets(links: Links, identity: Arc<IdentityStore>, budget: 
     loop {
         sleep(BUDGETS_PERIOD).await;
         let infos = links.node_infos();
-        let budgets = identity.current().members.into_keys().filter_map(|id| infos.get(&id)?.memory);
+        let budgets =
+            identity.current().members.into_keys().filter_map(|id| infos.get(&id)?.memory);
         budget.set_members(budgets.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)));
     }
 }
@@ -328,7 +357,10 @@ impl Follower {
         let mut refusals = self.links.refusals();
         loop {
             let by_peers = refusals.borrow_and_update().by_peers.clone();
-            let by = by_peers.into_iter().filter(|(_, refusal)| refusal.as_removed).collect::<BTreeMap<_, _>>();
+            let by = by_peers
+                .into_iter()
+                .filter(|(_, refusal)| refusal.as_removed)
+                .collect::<BTreeMap<_, _>>();
             let is_majority = |voters: &BTreeSet<NodeId>| {
                 voters.iter().filter(|voter| by.contains_key(voter)).count() * 2 > voters.len()
             };
@@ -365,9 +397,13 @@ impl Follower {
             self.links.refuse_removed(roster.removed.iter().copied());
             self.links.require_version(roster.version());
             let stored = roster.clone();
-            self.identity.on_disk(move |identity| identity.update(stored.records(), &stored.removed)).await;
+            self.identity
+                .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
+                .await;
             // This node has gone back to an older release just as the cluster was upgraded.
-            if let Err(why) = check_version(self.identity.dir(), self.identity.current().version, self.speaks) {
+            if let Err(why) =
+                check_version(self.identity.dir(), self.identity.current().version, self.speaks)
+            {
                 (self.world.fatal)(&why.to_string());
             }
             if self.identity.is_joining() && roster.has_joined(self.id) {

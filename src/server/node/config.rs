@@ -39,7 +39,12 @@ pub struct ServeArgs {
     pub advertise_http: Option<String>,
     /// The address at which other nodes reach this node, if it differs from --peer [default: its
     /// address in --seeds; otherwise --peer, with the host name in place of 0.0.0.0]
-    #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT", value_parser = peer_address)]
+    #[arg(
+        long,
+        env = "QUORATE_ADVERTISE_PEER",
+        value_name = "HOST:PORT",
+        value_parser = peer_address
+    )]
     pub advertise_peer: Option<String>,
     /// The directory for this node's data; on a real disk
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-data")]
@@ -47,11 +52,22 @@ pub struct ServeArgs {
     /// The --peer addresses of the first nodes, or one DNS name for all of them; the same on every
     /// node. A node with an empty --data joins their cluster. If a list has two or more nodes and
     /// all are empty, they bootstrap a cluster. A single seed needs --bootstrap-expect for that
-    #[arg(long, env = "QUORATE_SEEDS", value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = peer_address)]
+    #[arg(
+        long,
+        env = "QUORATE_SEEDS",
+        value_name = "HOST:PORT,…",
+        value_delimiter = ',',
+        value_parser = peer_address
+    )]
     pub seeds: Vec<String>,
     /// Bootstrap a cluster when --seeds leads to exactly N empty nodes [default: the length of a
     /// list of two or more seeds]
-    #[arg(long, env = "QUORATE_BOOTSTRAP_EXPECT", value_name = "N", value_parser = number::<usize>(1..=1_000))]
+    #[arg(
+        long,
+        env = "QUORATE_BOOTSTRAP_EXPECT",
+        value_name = "N",
+        value_parser = number::<usize>(1..=1_000)
+    )]
     pub bootstrap_expect: Option<usize>,
     /// Belong to this cluster, and never found one: set it after the first start, so that lost
     /// disks do not become a new, empty cluster. `quorate cluster` shows the id
@@ -63,7 +79,12 @@ pub struct ServeArgs {
     pub replace: bool,
     /// As the leader, remove a voter that has been down for this long, if a new node is waiting to
     /// take its place; the same on every node [default: never]
-    #[arg(long, env = "QUORATE_REMOVE_DEAD_AFTER_MS", value_name = "MS", value_parser = number::<u64>(1_000..=u64::MAX))]
+    #[arg(
+        long,
+        env = "QUORATE_REMOVE_DEAD_AFTER_MS",
+        value_name = "MS",
+        value_parser = number::<u64>(1_000..=u64::MAX)
+    )]
     pub remove_dead_after_ms: Option<u64>,
     /// Join to receive all data, but without a vote
     #[arg(long, env = "QUORATE_LEARNER", requires = "seeds")]
@@ -77,7 +98,13 @@ pub struct ServeArgs {
     pub conflicts: ConflictPolicy,
     /// How long a follower waits for its leader before it starts an election: two to four times
     /// this long. It should exceed the round trip between nodes
-    #[arg(long, env = "QUORATE_ELECTION_TIMEOUT_MS", value_name = "MS", default_value_t = 400, value_parser = number::<u64>(100..=60_000))]
+    #[arg(
+        long,
+        env = "QUORATE_ELECTION_TIMEOUT_MS",
+        value_name = "MS",
+        default_value_t = 400,
+        value_parser = number::<u64>(100..=60_000)
+    )]
     pub election_timeout_ms: u64,
     /// How long a node with an empty disk waits for a cluster that knows it before it founds one
     #[arg(long, hide = true, value_name = "MS", default_value_t = FOUND_AFTER.as_millis() as u64)]
@@ -94,18 +121,35 @@ pub struct ServeArgs {
     #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = memory_size)]
     pub memory: Option<usize>,
     /// Requests handled at once; more are answered 429
-    #[arg(long, env = "QUORATE_MAX_IN_FLIGHT", value_name = "N", default_value_t = 4_096, value_parser = number::<u32>(1..=u64::MAX))]
+    #[arg(
+        long,
+        env = "QUORATE_MAX_IN_FLIGHT",
+        value_name = "N",
+        default_value_t = 4_096,
+        value_parser = number::<u32>(1..=u64::MAX)
+    )]
     pub max_in_flight: u32,
     /// Watches and inboxes open at once; beyond that, the credential that holds most gives way
     /// [default: seven eighths of the connections]
-    #[arg(long, env = "QUORATE_MAX_STREAMS", value_name = "N", value_parser = number::<u32>(1..=u64::MAX))]
+    #[arg(
+        long,
+        env = "QUORATE_MAX_STREAMS",
+        value_name = "N",
+        value_parser = number::<u32>(1..=u64::MAX)
+    )]
     pub max_streams: Option<u32>,
     /// A web origin whose pages may call this node (repeat for more)
     #[arg(long, env = "QUORATE_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
     pub allow_origin: Vec<String>,
     /// A host name of this node, if it has neither TLS nor credentials (repeat for more).
     /// .example.com stands for all names below it, and * for any name
-    #[arg(long, env = "QUORATE_ALLOW_HOST", value_name = "NAME", value_delimiter = ',', value_parser = host_pattern)]
+    #[arg(
+        long,
+        env = "QUORATE_ALLOW_HOST",
+        value_name = "NAME",
+        value_delimiter = ',',
+        value_parser = host_pattern
+    )]
     pub allow_host: Vec<String>,
     #[command(flatten)]
     pub security: SecurityArgs,
@@ -266,12 +310,14 @@ impl TryFrom<ServeArgs> for Config {
         match (args.bootstrap_expect, args.seeds.len()) {
             (Some(expected @ 2..), 0) => {
                 return Err(ConfigError(format!(
-                    "--bootstrap-expect {expected} needs --seeds: give the servers' addresses, or a DNS name that has them"
+                    "--bootstrap-expect {expected} needs --seeds: give the servers' addresses, or \
+                     a DNS name that has them"
                 )));
             }
             (Some(expected), listed) if expected < listed => {
                 return Err(ConfigError(format!(
-                    "--bootstrap-expect is {expected}, but --seeds lists {listed} nodes: leave --bootstrap-expect out"
+                    "--bootstrap-expect is {expected}, but --seeds lists {listed} nodes: leave \
+                     --bootstrap-expect out"
                 )));
             }
             _ => {}
@@ -287,8 +333,11 @@ impl TryFrom<ServeArgs> for Config {
             && !url.starts_with("https://")
             && (!url.starts_with("http://") || security.http_tls.is_some())
         {
-            let scheme = if security.http_tls.is_some() { "https://" } else { "http:// or https://" };
-            return Err(ConfigError(format!("--advertise-http {url}: the URL has to begin with {scheme}")));
+            let scheme =
+                if security.http_tls.is_some() { "https://" } else { "http:// or https://" };
+            return Err(ConfigError(format!(
+                "--advertise-http {url}: the URL has to begin with {scheme}"
+            )));
         }
         Ok(Self {
             name: args.name,

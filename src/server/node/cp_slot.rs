@@ -6,8 +6,8 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome, Position, Query, Refusal,
-    Reply, Token, WatchRequest,
+    Action, Answer, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome,
+    Position, Query, Refusal, Reply, Token, WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -16,8 +16,8 @@ use crate::net::links::Links;
 use crate::raft::disk_budget::{BudgetState, DiskBudget, DiskRoom, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-    WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
+    WatchFailure, WatchStream,
 };
 use crate::world::disk::is_disk_full;
 
@@ -36,19 +36,33 @@ pub struct CpSlot {
 impl CpSlot {
     pub fn new(config: &RaftConfig) -> Self {
         let disk_before_start = DiskBudget::new(&config.world, &config.data_dir);
-        Self { node: ArcSwapOption::empty(), has_started: watch::Sender::new(false), disk_before_start }
+        Self {
+            node: ArcSwapOption::empty(),
+            has_started: watch::Sender::new(false),
+            disk_before_start,
+        }
     }
 
     /// Starts `cp`. Returns false if the disk is too full for that.
-    pub async fn try_start(&self, config: &RaftConfig, links: &Links) -> Result<bool, RaftStartError> {
+    pub async fn try_start(
+        &self,
+        config: &RaftConfig,
+        links: &Links,
+    ) -> Result<bool, RaftStartError> {
         let usage = self.disk_before_start.measure().await;
-        self.disk_before_start.set(BudgetState { usage, room: DiskRoom::Full, awaits_purge: false });
+        self.disk_before_start.set(BudgetState {
+            usage,
+            room: DiskRoom::Full,
+            awaits_purge: false,
+        });
         if usage.free() < FREE_MIN {
             return Ok(false);
         }
         match raft::start(config.clone(), links.clone()).await {
             Ok(node) => self.node.store(Some(Arc::new(node))),
-            Err(RaftStartError::Unusable { source, .. }) if is_disk_full(&source) => return Ok(false),
+            Err(RaftStartError::Unusable { source, .. }) if is_disk_full(&source) => {
+                return Ok(false);
+            }
             Err(error) => return Err(error),
         }
         self.has_started.send_replace(true);
@@ -62,11 +76,16 @@ impl CpSlot {
             return;
         }
         let data = config.data_dir.display();
-        tracing::warn!("the disk of {data} is full: only ap has started; cp starts when you make room on that disk");
+        tracing::warn!(
+            "the disk of {data} is full: only ap has started; cp starts when you make room on that \
+             disk"
+        );
         loop {
             sleep(RETRY_PERIOD).await;
             match self.try_start(&config, &links).await {
-                Ok(true) => return tracing::info!("the disk of {data} has room again, and cp has started"),
+                Ok(true) => {
+                    return tracing::info!("the disk of {data} has room again, and cp has started");
+                }
                 Ok(false) => {}
                 Err(error) => return (config.world.fatal)(&format!("cp cannot start: {error}")),
             }
@@ -110,15 +129,27 @@ impl Registry for CpSlot {
         Mode::Cp
     }
 
-    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        action: Action,
+        call: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         self.registry().map_err(CommandFailure::NotApplied)?.execute(action, call).await
     }
 
-    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(
+        &self,
+        query: Query,
+        call: &QueryOptions,
+    ) -> Result<Reply<Answer>, QueryFailure> {
         self.registry().map_err(QueryFailure)?.query(query, call).await
     }
 
-    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+    async fn batch(
+        &self,
+        actions: Vec<Action>,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         self.registry().map_err(CommandFailure::NotApplied)?.batch(actions, call).await
     }
 
@@ -130,11 +161,19 @@ impl Registry for CpSlot {
         self.registry().map_err(CommandFailure::NotApplied)?.keep_alive(keep, call).await
     }
 
-    async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        watch: WatchRequest,
+        deadline: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         self.registry().map_err(WatchFailure::Failed)?.watch(watch, deadline).await
     }
 
-    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+    fn check_history(
+        &self,
+        since: Option<&Position>,
+        wants: &dyn Fn(&Name) -> bool,
+    ) -> Option<HistoryCheck> {
         self.registry().ok()?.check_history(since, wants)
     }
 

@@ -25,9 +25,9 @@ pub fn memory_size(text: &str) -> Result<usize, String> {
     let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
     let mebibytes = BUDGET_MIN >> 20;
     let megabytes = BUDGET_MIN.div_ceil(1_000_000);
-    bytes
-        .filter(|bytes| *bytes >= BUDGET_MIN)
-        .ok_or_else(|| format!("expected a size from {mebibytes}MiB ({megabytes}MB) up, such as 512MiB or 2GiB"))
+    bytes.filter(|bytes| *bytes >= BUDGET_MIN).ok_or_else(|| {
+        format!("expected a size from {mebibytes}MiB ({megabytes}MB) up, such as 512MiB or 2GiB")
+    })
 }
 
 /// Parses a value of `--allow-host`. `*.example` means the same as `.example`.
@@ -37,7 +37,10 @@ pub fn host_pattern(text: &str) -> Result<String, String> {
     let is_name = pattern.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
     match pattern == "*" || (is_name && !pattern.trim_matches('.').is_empty()) {
         true => Ok(pattern.to_owned()),
-        false => Err("expected a name without scheme or port, such as registry.example.com or .example.com".to_owned()),
+        false => Err(
+            "expected a name without scheme or port, such as registry.example.com or .example.com"
+                .to_owned(),
+        ),
     }
 }
 
@@ -55,18 +58,25 @@ pub fn node_name(text: &str) -> Result<String, String> {
     let is_label = text.len() <= NAME_LEN_MAX && !text.starts_with('-') && !text.ends_with('-');
     match is_plain && is_label && text.bytes().any(|b| !b.is_ascii_digit()) {
         true => Ok(text.to_owned()),
-        false => Err("expected up to 63 small letters, digits and hyphens, not only digits, such as db-1".to_owned()),
+        false => Err(
+            "expected up to 63 small letters, digits and hyphens, not only digits, such as db-1"
+                .to_owned(),
+        ),
     }
 }
 
 /// Parses the address of a node for its peers.
 pub fn peer_address(text: &str) -> Result<String, String> {
     let text = text.trim();
-    let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
+    let port = text
+        .rsplit_once(':')
+        .filter(|(host, _)| !host.is_empty())
+        .map(|(_, port)| port.parse::<u16>());
     let is_plain = text.bytes().all(|b| b.is_ascii_graphic() && !b",=/@".contains(&b));
     match matches!(port, Some(Ok(1..))) && is_plain && text.len() <= ADDRESS_LEN_MAX {
         true => Ok(text.to_owned()),
-        false => Err("expected HOST:PORT, with the port of a node's --peer, such as 10.0.0.1:7501".to_owned()),
+        false => Err("expected HOST:PORT, with the port of a node's --peer, such as 10.0.0.1:7501"
+            .to_owned()),
     }
 }
 
@@ -77,10 +87,15 @@ pub fn host_name() -> String {
 
 /// Returns the name of a node without `--name`. Nodes on one machine differ by their ports.
 pub fn default_name(host: &str, peer_port: u16) -> String {
-    let label = host.split('.').next().unwrap_or_default().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let label = host
+        .split('.')
+        .next()
+        .unwrap_or_default()
+        .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let label = format!("{label:.50}");
-    let label =
-        node_name(&label).or_else(|_| node_name(&format!("node-{label}"))).unwrap_or_else(|_| "node".to_owned());
+    let label = node_name(&label)
+        .or_else(|_| node_name(&format!("node-{label}")))
+        .unwrap_or_else(|_| "node".to_owned());
     if peer_port == PEER_PORT { label } else { format!("{label}-{peer_port}") }
 }
 
@@ -90,7 +105,9 @@ mod tests {
 
     #[test]
     fn every_host_gives_a_name() {
-        for (host, name) in [("db1.example.com", "db1"), ("my_box", "my-box"), ("4711", "node-4711"), ("", "node")] {
+        for (host, name) in
+            [("db1.example.com", "db1"), ("my_box", "my-box"), ("4711", "node-4711"), ("", "node")]
+        {
             assert_eq!(default_name(host, 7501), name);
         }
         assert!(node_name(&default_name(&"x".repeat(64), 65_535)).is_ok());

@@ -78,7 +78,10 @@ impl StoredIdentity {
 
     /// Returns this identity as a member of a cluster.
     fn entering(self, ClusterRecord { cluster, founders, members }: ClusterRecord) -> Self {
-        let node = members.iter().find(|(_, member)| member.disk == self.disk).map_or(NO_ID, |(id, _)| *id);
+        let node = members
+            .iter()
+            .find(|(_, member)| member.disk == self.disk)
+            .map_or(NO_ID, |(id, _)| *id);
         Self {
             version: version_of(&members),
             cluster,
@@ -92,7 +95,11 @@ impl StoredIdentity {
     }
 
     pub fn record(&self) -> ClusterRecord {
-        ClusterRecord { cluster: self.cluster.clone(), founders: self.founders, members: self.members.clone() }
+        ClusterRecord {
+            cluster: self.cluster.clone(),
+            founders: self.founders,
+            members: self.members.clone(),
+        }
     }
 
     /// Returns the peer addresses of the members.
@@ -115,32 +122,47 @@ pub enum IdentityError {
     #[error("{dir} is a file, not a directory: choose another --data")]
     File { dir: String },
     #[error(
-        "{dir} belongs to node {theirs}, this is node {ours}: give each node its own --data, or start with --name {theirs}"
+        "{dir} belongs to node {theirs}, this is node {ours}: give each node its own --data, or \
+         start with --name {theirs}"
     )]
     AnotherNode { dir: String, theirs: String, ours: String },
-    #[error("{dir} belongs to the cluster {theirs}, but --cluster-id is {ours}: correct it, or choose another --data")]
+    #[error(
+        "{dir} belongs to the cluster {theirs}, but --cluster-id is {ours}: correct it, or choose \
+         another --data"
+    )]
     AnotherCluster { dir: String, theirs: String, ours: String },
     #[error(
-        "the cluster of {dir} has version {version}, and this release, {RELEASE}, speaks {speaks}: {}",
-        if *version > speaks.max { "start a newer release" } else { "run `quorate cluster upgrade` with an older release first" }
+        "the cluster of {dir} has version {version}, and this release, {RELEASE}, speaks {speaks}: \
+         {}",
+        if *version > speaks.max {
+            "start a newer release"
+        } else {
+            "run `quorate cluster upgrade` with an older release first"
+        }
     )]
     AnotherVersion { dir: String, version: u16, speaks: Versions },
-    #[error("{dir} has layout {theirs}, this release reads layout {FORMAT}: start the release that wrote it")]
+    #[error(
+        "{dir} has layout {theirs}, this release reads layout {FORMAT}: start the release that \
+         wrote it"
+    )]
     AnotherFormat { dir: String, theirs: u32 },
     #[error("{dir}/{FILE} is unreadable ({why}): {REPLACE_NODE}")]
     Damaged { dir: String, why: String },
     #[error(
-        "node {node} was removed from its cluster, which is final: with an empty --data instead of {dir} it joins as a new node"
+        "node {node} was removed from its cluster, which is final: with an empty --data instead of \
+         {dir} it joins as a new node"
     )]
     Removed { dir: String, node: NodeId },
     #[error(
-        "{dir} holds a node's data but no {FILE}. If it is the wrong directory, choose another --data; otherwise {REPLACE_NODE}"
+        "{dir} holds a node's data but no {FILE}. If it is the wrong directory, choose another \
+         --data; otherwise {REPLACE_NODE}"
     )]
     Missing { dir: String },
     #[error(
-        "{dir} is a copy that was started while its original was running, so it is out of date: use the original, or \
-         turn the copy into a separate cluster with `quorate restore --from`. Only if this directory is the original, \
-         stop the other process and delete {dir}/{COPY_MARK}"
+        "{dir} is a copy that was started while its original was running, so it is out of date: \
+         use the original, or turn the copy into a separate cluster with `quorate restore --from`. \
+         Only if this directory is the original, stop the other process and delete \
+         {dir}/{COPY_MARK}"
     )]
     Copy { dir: String },
 }
@@ -181,7 +203,9 @@ pub fn read(dir: &Path) -> Result<StoredIdentity, IdentityError> {
     let shown = || dir.display().to_string();
     match SystemDisk.read(&dir.join(FILE)) {
         Ok(bytes) => parse(dir, &bytes),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Err(IdentityError::Missing { dir: shown() }),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            Err(IdentityError::Missing { dir: shown() })
+        }
         Err(source) => Err(IdentityError::Unusable { dir: shown(), source }),
     }
 }
@@ -192,7 +216,8 @@ fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
         format: u32,
     }
     let shown = || dir.display().to_string();
-    let damaged = |e: serde_json::Error| IdentityError::Damaged { dir: shown(), why: e.to_string() };
+    let damaged =
+        |e: serde_json::Error| IdentityError::Damaged { dir: shown(), why: e.to_string() };
     match serde_json::from_slice(bytes).map_err(damaged)? {
         Format { format: FORMAT } => serde_json::from_slice(bytes).map_err(damaged),
         Format { format } => Err(IdentityError::AnotherFormat { dir: shown(), theirs: format }),
@@ -231,10 +256,18 @@ pub fn open(
     };
     if found.node != NO_ID {
         if found.name != name {
-            return Err(IdentityError::AnotherNode { dir: shown(), theirs: found.name, ours: name.to_owned() });
+            return Err(IdentityError::AnotherNode {
+                dir: shown(),
+                theirs: found.name,
+                ours: name.to_owned(),
+            });
         }
         if let Some(ours) = cluster_id.filter(|id| *id != found.cluster) {
-            return Err(IdentityError::AnotherCluster { dir: shown(), theirs: found.cluster, ours: ours.to_owned() });
+            return Err(IdentityError::AnotherCluster {
+                dir: shown(),
+                theirs: found.cluster,
+                ours: ours.to_owned(),
+            });
         }
         if found.removed.contains(&found.node) {
             return Err(IdentityError::Removed { dir: shown(), node: found.node });
@@ -253,15 +286,21 @@ pub fn open(
 pub fn check_version(dir: &Path, version: u16, speaks: Versions) -> Result<(), IdentityError> {
     match (speaks.min..=speaks.max).contains(&version) {
         true => Ok(()),
-        false => Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, speaks }),
+        false => {
+            Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, speaks })
+        }
     }
 }
 
 /// Writes the identity into a directory that already has the data of a cluster with one member.
 pub fn create(dir: &Path, cluster: String, member: ClusterMember) -> Result<(), IdentityError> {
     let identity = StoredIdentity::new(&member.name, member.disk);
-    write(&SystemDisk, dir, &identity.entering(ClusterRecord { cluster, founders: 1, members: [(1, member)].into() }))
-        .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
+    write(
+        &SystemDisk,
+        dir,
+        &identity.entering(ClusterRecord { cluster, founders: 1, members: [(1, member)].into() }),
+    )
+    .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
 }
 
 /// The stored identity of a running node, with what the node knows of its peers.
@@ -340,15 +379,20 @@ impl IdentityStore {
     }
 
     /// Stores the proposal that this node supports.
-    pub fn set_commitment(&self, commitment: Option<BootstrapProposal>) -> Result<(), IdentityError> {
+    pub fn set_commitment(
+        &self,
+        commitment: Option<BootstrapProposal>,
+    ) -> Result<(), IdentityError> {
         self.write_and_set(StoredIdentity { commitment, ..self.current() })
     }
 
     /// Makes a change that no peer may hear of before it is on disk. Nothing else writes the file
     /// until this node is in a cluster.
     fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
-        write(&*self.world.disk, &self.dir, &next)
-            .map_err(|source| IdentityError::Unusable { dir: self.dir.display().to_string(), source })?;
+        write(&*self.world.disk, &self.dir, &next).map_err(|source| IdentityError::Unusable {
+            dir: self.dir.display().to_string(),
+            source,
+        })?;
         *self.identity() = next;
         Ok(())
     }
@@ -405,17 +449,31 @@ impl AdmissionRule for IdentityStore {
         let identity = self.identity();
         match (identity.members.get(&peer), purpose) {
             (_, Purpose::Founding) => Admission::Guest,
-            _ if peer == NO_ID => Admission::Refused("a node without an id may only ask for its cluster".to_owned()),
-            // A certificate proves the name, and the name the id.
-            (Some(known), _) if known.name != info.name || known.disk != info.disk => Admission::Refused(format!(
-                "a node with another name or disk speaks as node {peer}: find that process, and stop it"
-            )),
-            _ if identity.refused.contains_key(&peer) => Admission::Refused(identity.refused[&peer].clone()),
-            _ if identity.members.contains_key(&peer) => Admission::Member,
-            (_, Purpose::Replication | Purpose::Heartbeat | Purpose::Election | Purpose::Snapshot | Purpose::Probe) => {
-                Admission::Guest
+            _ if peer == NO_ID => {
+                Admission::Refused("a node without an id may only ask for its cluster".to_owned())
             }
-            (_, Purpose::Forward | Purpose::Operations | Purpose::Sync | Purpose::Messages) => Admission::Later,
+            // A certificate proves the name, and the name the id.
+            (Some(known), _) if known.name != info.name || known.disk != info.disk => {
+                Admission::Refused(format!(
+                    "a node with another name or disk speaks as node {peer}: find that process, \
+                     and stop it"
+                ))
+            }
+            _ if identity.refused.contains_key(&peer) => {
+                Admission::Refused(identity.refused[&peer].clone())
+            }
+            _ if identity.members.contains_key(&peer) => Admission::Member,
+            (
+                _,
+                Purpose::Replication
+                | Purpose::Heartbeat
+                | Purpose::Election
+                | Purpose::Snapshot
+                | Purpose::Probe,
+            ) => Admission::Guest,
+            (_, Purpose::Forward | Purpose::Operations | Purpose::Sync | Purpose::Messages) => {
+                Admission::Later
+            }
         }
     }
 
@@ -444,7 +502,9 @@ impl AdmissionRule for IdentityStore {
     fn refuse(&self, peer: NodeId, why: &str) {
         let mut identity = self.identity();
         // Anybody with the cluster's id can pose as an unknown node, and must not bar its id.
-        if identity.members.contains_key(&peer) && identity.refused.insert(peer, why.to_owned()).is_none() {
+        if identity.members.contains_key(&peer)
+            && identity.refused.insert(peer, why.to_owned()).is_none()
+        {
             self.changed.notify_one();
         }
     }
@@ -485,16 +545,32 @@ mod tests {
     fn founded(dir: &Path) -> IdentityStore {
         let store = reopen(dir);
         let members = [(1, member("a", store.current().disk)), (2, member("b", 77))].into();
-        store.set_cluster(ClusterRecord { cluster: "blue".to_owned(), founders: 2, members }).unwrap();
+        store
+            .set_cluster(ClusterRecord { cluster: "blue".to_owned(), founders: 2, members })
+            .unwrap();
         store
     }
 
-    fn with(store: &IdentityStore, id: NodeId, member: ClusterMember) -> BTreeMap<NodeId, ClusterMember> {
+    fn with(
+        store: &IdentityStore,
+        id: NodeId,
+        member: ClusterMember,
+    ) -> BTreeMap<NodeId, ClusterMember> {
         store.current().members.into_iter().chain([(id, member)]).collect()
     }
 
-    fn admission(store: &IdentityStore, id: NodeId, name: &str, disk: u64, purpose: Purpose) -> Admission {
-        store.admission(id, &NodeInfo { name: name.to_owned(), disk, ..NodeInfo::default() }, purpose)
+    fn admission(
+        store: &IdentityStore,
+        id: NodeId,
+        name: &str,
+        disk: u64,
+        purpose: Purpose,
+    ) -> Admission {
+        store.admission(
+            id,
+            &NodeInfo { name: name.to_owned(), disk, ..NodeInfo::default() },
+            purpose,
+        )
     }
 
     #[test]
@@ -503,7 +579,10 @@ mod tests {
         for store in [founded(dir.path()), reopen(dir.path())] {
             assert_eq!(admission(&store, 2, "b", 77, Purpose::Election), Admission::Member);
             for (id, name, disk) in [(2, "b", 78), (2, "c", 77), (NO_ID, "b", 77)] {
-                assert!(matches!(admission(&store, id, name, disk, Purpose::Election), Admission::Refused(_)));
+                assert!(matches!(
+                    admission(&store, id, name, disk, Purpose::Election),
+                    Admission::Refused(_)
+                ));
             }
         }
     }
@@ -514,7 +593,10 @@ mod tests {
         let store = founded(dir.path());
         assert!(store.note_start(2, None, 10));
         // Both were asked for start 10, over two connections each.
-        assert_eq!([11, 12, 11, 12].map(|start| store.note_start(2, Some(10), start)), [true, false, true, false]);
+        assert_eq!(
+            [11, 12, 11, 12].map(|start| store.note_start(2, Some(10), start)),
+            [true, false, true, false]
+        );
         assert_eq!(store.last_start(2), Some(11));
     }
 
@@ -556,9 +638,15 @@ mod tests {
         store.update(first.clone(), &[3].into());
         store.update(first.clone(), &BTreeSet::new());
         assert_eq!(reopen(dir.path()).current().removed, [3].into());
-        store.update(with(&store, 2, ClusterMember { version: 3, ..member("b", 77) }), &BTreeSet::new());
+        store.update(
+            with(&store, 2, ClusterMember { version: 3, ..member("b", 77) }),
+            &BTreeSet::new(),
+        );
         store.update(first, &BTreeSet::new());
-        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::AnotherVersion { version: 3, .. })));
+        assert!(matches!(
+            open_as(dir.path(), "a"),
+            Err(IdentityError::AnotherVersion { version: 3, .. })
+        ));
         store.set_removed();
         assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Removed { node: 1, .. })));
     }
@@ -566,7 +654,8 @@ mod tests {
     #[test]
     fn a_node_in_no_cluster_keeps_its_disk_unless_it_changes_its_name() {
         let dir = tempfile::tempdir().unwrap();
-        let [first, again, renamed] = ["a", "a", "b"].map(|name| open_as(dir.path(), name).unwrap().disk);
+        let [first, again, renamed] =
+            ["a", "a", "b"].map(|name| open_as(dir.path(), name).unwrap().disk);
         assert!(first == again && renamed != first);
     }
 
@@ -581,7 +670,10 @@ mod tests {
         assert!(matches!(red, Err(IdentityError::AnotherCluster { .. })));
         assert_eq!(fs::read(&path).unwrap(), before);
         fs::write(&path, br#"{"format": 9, "whatever": 1}"#).unwrap();
-        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::AnotherFormat { theirs: 9, .. })));
+        assert!(matches!(
+            open_as(dir.path(), "a"),
+            Err(IdentityError::AnotherFormat { theirs: 9, .. })
+        ));
         fs::write(&path, b"{").unwrap();
         assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Damaged { .. })));
         fs::remove_file(&path).unwrap();

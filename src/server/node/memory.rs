@@ -39,14 +39,17 @@ pub fn cgroup_limit() -> Option<usize> {
 fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
     // Version 1 writes "no limit" as the largest multiple of a page.
     const UNLIMITED: usize = usize::MAX / 4;
-    let files = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
-        ("", path) => Some((root.to_owned(), path, "memory.max")),
-        ("memory", path) => Some((root.join("memory"), path, "memory.limit_in_bytes")),
-        _ => None,
-    });
+    let files =
+        groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+            ("", path) => Some((root.to_owned(), path, "memory.max")),
+            ("memory", path) => Some((root.join("memory"), path, "memory.limit_in_bytes")),
+            _ => None,
+        });
     // A container may see only its own part of the tree, at the root.
     let files = files.flat_map(|(root, path, file)| {
-        Path::new(path.trim_start_matches('/')).ancestors().map(move |group| root.join(group).join(file))
+        Path::new(path.trim_start_matches('/'))
+            .ancestors()
+            .map(move |group| root.join(group).join(file))
     });
     let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
     limits.filter(|limit| *limit < UNLIMITED).min()

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_api::{ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState, without_reserve};
+use quorate_api::{
+    ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState, without_reserve,
+};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::cluster::NodeView;
@@ -154,7 +156,12 @@ impl Monitor {
                     Some(mode) => view.usage(mode, Instant::now() + USAGE_TIMEOUT).await.ok(),
                     None => None,
                 };
-                event.log(&self.data, &status, &self.connections, usage.as_ref().and_then(largest_user).as_deref());
+                event.log(
+                    &self.data,
+                    &status,
+                    &self.connections,
+                    usage.as_ref().and_then(largest_user).as_deref(),
+                );
             }
         }
     }
@@ -186,7 +193,10 @@ impl LastCheck {
         {
             events.push(Event::Snapshot { entry, bytes: status.cp.snapshot_bytes });
         }
-        self.overload_logged = self.overload_logged.map(|checks| checks + 1).filter(|checks| *checks < OVERLOAD_PERIOD);
+        self.overload_logged = self
+            .overload_logged
+            .map(|checks| checks + 1)
+            .filter(|checks| *checks < OVERLOAD_PERIOD);
         if overloaded > self.overloaded && self.overload_logged.is_none() {
             events.push(Event::Overload { refused: overloaded - self.overloaded });
             self.overloaded = overloaded;
@@ -198,8 +208,13 @@ impl LastCheck {
     fn compare_table(&mut self, mode: Mode, table: MemoryShare) -> Option<Event> {
         let was_full = &mut self.is_full[mode as usize];
         // A table that stays near its limit would otherwise get a line each second.
-        let is_full = table.has_only_reserve() || (*was_full && table.used_bytes > table.limit_bytes / 10 * 7);
-        let event = if is_full { Event::Full { mode, bytes: table.used_bytes } } else { Event::HasRoom { mode } };
+        let is_full = table.has_only_reserve()
+            || (*was_full && table.used_bytes > table.limit_bytes / 10 * 7);
+        let event = if is_full {
+            Event::Full { mode, bytes: table.used_bytes }
+        } else {
+            Event::HasRoom { mode }
+        };
         (std::mem::replace(was_full, is_full) != is_full).then_some(event)
     }
 
@@ -249,7 +264,9 @@ impl LastCheck {
             return;
         }
         self.unsure.checks += 1;
-        if !self.unsure.is_logged && (self.has_been_sure || self.unsure.checks >= CHECKS_UNTIL_UNSURE) {
+        if !self.unsure.is_logged
+            && (self.has_been_sure || self.unsure.checks >= CHECKS_UNTIL_UNSURE)
+        {
             self.unsure.is_logged = true;
             events.push(Event::Unsure);
         }
@@ -258,14 +275,17 @@ impl LastCheck {
     fn compare_disks(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
         for NodeStatus { id, state, disk_stalled_ms, .. } in &status.nodes {
             // Only a leader reports the disks of other nodes, and only while they answer it.
-            let is_known = *state == PeerState::Me || (*state == PeerState::Alive && status.leader.is_some());
+            let is_known =
+                *state == PeerState::Me || (*state == PeerState::Alive && status.leader.is_some());
             match disk_stalled_ms.map(Duration::from_millis) {
                 // That has its own line.
                 Some(_) if *state == PeerState::Me && status.disk.full => {}
                 Some(stall) if stall >= DISK_TIMEOUT && self.hanging.insert(*id) => {
                     events.push(Event::HangingDisk { node: *id });
                 }
-                None if is_known && self.hanging.remove(id) => events.push(Event::DiskBack { node: *id }),
+                None if is_known && self.hanging.remove(id) => {
+                    events.push(Event::DiskBack { node: *id })
+                }
                 Some(_) | None => {}
             }
         }
@@ -308,30 +328,43 @@ impl Event {
     }
 
     /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
-    fn log(&self, data: &Path, status: &ClusterStatus, connections: &OpenConnections, largest_user: Option<&str>) {
+    fn log(
+        &self,
+        data: &Path,
+        status: &ClusterStatus,
+        connections: &OpenConnections,
+        largest_user: Option<&str>,
+    ) {
         use tracing::{info, warn};
         let data = data.display();
         match self {
             Event::NewLeader { node, term } => info!(term, "node {node} is the cp leader"),
             Event::NoLeader => {
-                warn!("cp has no leader, although a majority answers: look for errors in the logs of all nodes");
+                warn!(
+                    "cp has no leader, although a majority answers: look for errors in the logs of \
+                     all nodes"
+                );
             }
             // Gossip finds the silent nodes only later, and each then gets its own line.
             Event::QuorumLost => warn!(
-                "this node cannot reach a majority of the cluster: cp refuses calls here, ap goes on; \
-                 check the other nodes, their disks, and the network"
+                "this node cannot reach a majority of the cluster: cp refuses calls here, ap goes \
+                 on; check the other nodes, their disks, and the network"
             ),
-            Event::QuorumBack { seconds } => info!(seconds, "this node reaches a majority of the cluster again"),
+            Event::QuorumBack { seconds } => {
+                info!(seconds, "this node reaches a majority of the cluster again")
+            }
             Event::Unsure => warn!(
-                "this node is unsure in ap: it reaches at most half of the servers, or was paused. Its answers may \
-                 lack live entries, and http_sd answers 503; see which nodes it reaches: quorate cluster"
+                "this node is unsure in ap: it reaches at most half of the servers, or was paused. \
+                 Its answers may lack live entries, and http_sd answers 503; see which nodes it \
+                 reaches: quorate cluster"
             ),
             Event::Sure { seconds } => info!(seconds, "this node is sure in ap again"),
             Event::Down { node, peer } => {
-                let own = status.nodes.iter().find(|me| me.id == status.node).map_or("", |me| &me.peer);
+                let own =
+                    status.nodes.iter().find(|me| me.id == status.node).map_or("", |me| &me.peer);
                 warn!(
-                    "node {node} does not answer: check that it runs, that TCP reaches {peer} from here, and that it \
-                     reaches this node at {own}, which --advertise-peer changes"
+                    "node {node} does not answer: check that it runs, that TCP reaches {peer} from \
+                     here, and that it reaches this node at {own}, which --advertise-peer changes"
                 );
             }
             Event::Up { node, seconds } => info!(seconds, "node {node} answers again"),
@@ -347,17 +380,19 @@ impl Event {
                 free_bytes = status.disk.free_bytes,
                 table_limit_bytes = status.disk.table_limit_bytes,
                 largest_user,
-                "the disk of {data} has no room for more data: cp rejects commands that add data if it needs this \
-                 node for a majority; make room on that disk, or delete entries if the limit is above 0"
+                "the disk of {data} has no room for more data: cp rejects commands that add data \
+                 if it needs this node for a majority; make room on that disk, or delete entries \
+                 if the limit is above 0"
             ),
             Event::DiskSpace(SpaceLevel::Full) => warn!(
                 free_bytes = status.disk.free_bytes,
-                "the disk of {data} is full: cp has stopped on this node, and ap goes on; cp resumes when you make \
-                 room on that disk"
+                "the disk of {data} is full: cp has stopped on this node, and ap goes on; cp \
+                 resumes when you make room on that disk"
             ),
             Event::HangingDisk { node } => warn!(
-                "the disk of node {node} hangs or is full: that node stores nothing of cp, and does not count for a \
-                 majority; check the disk, or replace the node: quorate cluster remove {node}"
+                "the disk of node {node} hangs or is full: that node stores nothing of cp, and \
+                 does not count for a majority; check the disk, or replace the node: quorate \
+                 cluster remove {node}"
             ),
             Event::DiskBack { node } => info!("the disk of node {node} answers again"),
             Event::Snapshot { entry, bytes } => {
@@ -366,15 +401,16 @@ impl Event {
             Event::Full { mode, bytes } => warn!(
                 bytes,
                 largest_user,
-                "{mode} is full except for its reserve, and rejects new data of its heaviest writers: see who uses \
-                 it with `quorate usage`, and delete entries, or give every server more --memory"
+                "{mode} is full except for its reserve, and rejects new data of its heaviest \
+                 writers: see who uses it with `quorate usage`, and delete entries, or give every \
+                 server more --memory"
             ),
             Event::HasRoom { mode } => info!("{mode} has room again"),
             Event::Overload { refused } => warn!(
                 refused,
                 holders = connections.describe_largest(),
-                "this node has refused requests with 429 or evicted connections, since there were too many; \
-                 /metrics shows which limit was reached"
+                "this node has refused requests with 429 or evicted connections, since there were \
+                 too many; /metrics shows which limit was reached"
             ),
         }
     }
@@ -395,7 +431,16 @@ mod tests {
         let mut last = LastCheck::default();
         let events = [79, 80, 75, 101, 70].map(|used| last.compare_table(Mode::Ap, table(used)));
         let mode = Mode::Ap;
-        assert_eq!(events, [None, Some(Event::Full { mode, bytes: 80 }), None, None, Some(Event::HasRoom { mode })]);
+        assert_eq!(
+            events,
+            [
+                None,
+                Some(Event::Full { mode, bytes: 80 }),
+                None,
+                None,
+                Some(Event::HasRoom { mode })
+            ]
+        );
     }
 
     /// Returns the status of node 1 of three, without any trouble.
@@ -429,8 +474,16 @@ mod tests {
             cp: CpStatus::default(),
             ap: ApStatus { sure: true, ..ApStatus::default() },
             disk: DiskStatus::default(),
-            memory: MemoryStatus { cp_table: table(0), ap_table: table(0), ..MemoryStatus::default() },
-            nodes: vec![node(1, PeerState::Me), node(2, PeerState::Alive), node(3, PeerState::Alive)],
+            memory: MemoryStatus {
+                cp_table: table(0),
+                ap_table: table(0),
+                ..MemoryStatus::default()
+            },
+            nodes: vec![
+                node(1, PeerState::Me),
+                node(2, PeerState::Alive),
+                node(3, PeerState::Alive),
+            ],
             rejected: RejectedStatus::default(),
         }
     }
@@ -471,12 +524,19 @@ mod tests {
         let unsure = ClusterStatus { ap: ApStatus::default(), ..well() };
         let events = |checks: &[(&ClusterStatus, usize)]| {
             let mut last = LastCheck { leader: Some((2, 1)), ..LastCheck::default() };
-            let statuses = checks.iter().flat_map(|(status, times)| std::iter::repeat_n(*status, *times));
+            let statuses =
+                checks.iter().flat_map(|(status, times)| std::iter::repeat_n(*status, *times));
             statuses.flat_map(|status| last.compare(status, 0)).collect::<Vec<_>>()
         };
         assert_eq!(events(&[(&unsure, 12), (&well(), 2)]), []);
-        assert_eq!(events(&[(&unsure, 40), (&well(), 2)]), [Event::Unsure, Event::Sure { seconds: 40 }]);
-        assert_eq!(events(&[(&well(), 1), (&unsure, 12), (&well(), 2)]), [Event::Unsure, Event::Sure { seconds: 12 }]);
+        assert_eq!(
+            events(&[(&unsure, 40), (&well(), 2)]),
+            [Event::Unsure, Event::Sure { seconds: 40 }]
+        );
+        assert_eq!(
+            events(&[(&well(), 1), (&unsure, 12), (&well(), 2)]),
+            [Event::Unsure, Event::Sure { seconds: 12 }]
+        );
     }
 
     #[test]
@@ -484,7 +544,8 @@ mod tests {
         let mut last = LastCheck::default();
         last.compare(&well(), 0);
         let mut check = |ms| {
-            let disk = DiskStatus { sync_ms: Some(ms), sync_ms_max: Some(400.0), ..DiskStatus::default() };
+            let disk =
+                DiskStatus { sync_ms: Some(ms), sync_ms_max: Some(400.0), ..DiskStatus::default() };
             last.compare(&ClusterStatus { disk, ..well() }, 0)
         };
         assert_eq!(check(1.0), []);
@@ -497,7 +558,8 @@ mod tests {
     fn refused_requests_are_logged_once_a_minute_with_their_number() {
         let mut last = LastCheck::default();
         last.compare(&well(), 0);
-        let events = (1..=100).flat_map(|check| last.compare(&well(), 10 * check)).collect::<Vec<_>>();
+        let events =
+            (1..=100).flat_map(|check| last.compare(&well(), 10 * check)).collect::<Vec<_>>();
         assert_eq!(events, [Event::Overload { refused: 10 }, Event::Overload { refused: 600 }]);
     }
 

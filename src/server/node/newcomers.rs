@@ -13,7 +13,8 @@ use super::cp_slot::CpSlot;
 use super::flags::{node_name, peer_address};
 use super::identity::{ClusterRecord, IdentityStore};
 use super::seeds::{
-    ANSWER_TIMEOUT, JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, ask, wrong_cluster_id,
+    ANSWER_TIMEOUT, JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, ask,
+    wrong_cluster_id,
 };
 use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
 use crate::net::link::{Link, from_payload, to_payload};
@@ -65,7 +66,12 @@ impl Seed {
         self.decide(name, version, question).await.unwrap_or_else(SeedAnswer::Wait)
     }
 
-    async fn decide(&self, name: String, version: u16, question: SeedQuestion) -> Result<SeedAnswer, String> {
+    async fn decide(
+        &self,
+        name: String,
+        version: u16,
+        question: SeedQuestion,
+    ) -> Result<SeedAnswer, String> {
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
         let me = self.identity.current();
         let name = node_name(&name)?;
@@ -91,24 +97,35 @@ impl Seed {
             }
             return Err(why);
         }
-        let Some((id, leader)) = status.leader.and_then(|id| status.members.get_key_value(&id)) else {
-            return Err(format!("node {name} has an empty disk, and its cluster has no leader to add it. {RESTORE}"));
+        let Some((id, leader)) = status.leader.and_then(|id| status.members.get_key_value(&id))
+        else {
+            return Err(format!(
+                "node {name} has an empty disk, and its cluster has no leader to add it. {RESTORE}"
+            ));
         };
         let Some(address) = join_at.filter(|_| *id == me.node) else {
-            let address = |id: &NodeId, member: &MemberStatus| self.links.address(*id).unwrap_or(member.peer.clone());
-            let is_heard =
-                |other: NodeId| *id == me.node && other != *id && raft.registry.silence(other) < HEARD_WITHIN;
-            let others = status.members.iter().filter(|(other, member)| is_heard(**other) && member.name != name);
+            let address = |id: &NodeId, member: &MemberStatus| {
+                self.links.address(*id).unwrap_or(member.peer.clone())
+            };
+            let is_heard = |other: NodeId| {
+                *id == me.node && other != *id && raft.registry.silence(other) < HEARD_WITHIN
+            };
+            let others = status
+                .members
+                .iter()
+                .filter(|(other, member)| is_heard(**other) && member.name != name);
             let others = others.map(|(other, member)| address(other, member)).collect();
             return Ok(SeedAnswer::Leader { address: address(id, leader), others });
         };
-        let member = ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
+        let member =
+            ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
         self.dial_back(&member).await?;
         let deadline = Instant::now() + JOIN_TIMEOUT - 2 * ANSWER_TIMEOUT;
         if replaces {
             remove_former_self(&raft, &member, deadline).await?;
         }
-        let added = change(&raft, MembershipChange::Add { member: member.clone() }, deadline).await?;
+        let added =
+            change(&raft, MembershipChange::Add { member: member.clone() }, deadline).await?;
         if let MembershipOutcome::Member { node, now: true, .. } = added {
             audit("add", &member, node);
         }
@@ -118,35 +135,51 @@ impl Seed {
 
     /// Checks that the newcomer itself answers at its address. A member that nobody can dial would
     /// have to be removed by hand.
-    async fn dial_back(&self, ClusterMember { name, addr, disk, .. }: &ClusterMember) -> Result<(), String> {
+    async fn dial_back(
+        &self,
+        ClusterMember { name, addr, disk, .. }: &ClusterMember,
+    ) -> Result<(), String> {
         let why = match ask(&self.links, addr, &SeedQuestion::default()).await {
-            Ok(reply) if reply.name == *name && reply.answer.empty_node().is_some_and(|node| node.disk == *disk) => {
+            Ok(reply)
+                if reply.name == *name
+                    && reply.answer.empty_node().is_some_and(|node| node.disk == *disk) =>
+            {
                 return Ok(());
             }
             Ok(_) => "another node answers there".to_owned(),
             Err(why) => why.to_string(),
         };
-        Err(format!("the leader does not reach node {name} at {addr} ({why}): pass --advertise-peer"))
+        Err(format!(
+            "the leader does not reach node {name} at {addr} ({why}): pass --advertise-peer"
+        ))
     }
 }
 
 /// Removes the member that has the newcomer's name and another disk, if there is one. After a crash
 /// the newcomer asks again, and finds the member either there or gone.
-async fn remove_former_self(raft: &RaftNode, new: &ClusterMember, deadline: Instant) -> Result<(), String> {
+async fn remove_former_self(
+    raft: &RaftNode,
+    new: &ClusterMember,
+    deadline: Instant,
+) -> Result<(), String> {
     let ClusterMember { name, addr, .. } = new;
     let members = raft.roster().borrow().records();
-    let Some((id, former)) = members.iter().find(|(_, old)| old.name == *name && old.disk != new.disk) else {
+    let Some((id, former)) =
+        members.iter().find(|(_, old)| old.name == *name && old.disk != new.disk)
+    else {
         return Ok(());
     };
     if former.addr != *addr {
         return Err(format!(
-            "the member {name} is at {}, and this node at {addr}: give this node its own --name or, if that member is \
-             gone, remove it with `quorate cluster remove {id}`",
+            "the member {name} is at {}, and this node at {addr}: give this node its own --name \
+             or, if that member is gone, remove it with `quorate cluster remove {id}`",
             former.addr
         ));
     }
     if raft.registry.silence(*id) < REPLACE_AFTER {
-        return Err(format!("node {name} replaces its former self once that has been silent for {REPLACE_AFTER:?}"));
+        return Err(format!(
+            "node {name} replaces its former self once that has been silent for {REPLACE_AFTER:?}"
+        ));
     }
     let removed = change(raft, MembershipChange::Remove { node: *id }, deadline).await?;
     if let MembershipOutcome::Removed { now: true, .. } = removed {
@@ -156,12 +189,17 @@ async fn remove_former_self(raft: &RaftNode, new: &ClusterMember, deadline: Inst
 }
 
 /// Changes the members at this node, which leads. The error is a line for the newcomer.
-async fn change(raft: &RaftNode, change: MembershipChange, deadline: Instant) -> Result<MembershipOutcome, String> {
+async fn change(
+    raft: &RaftNode,
+    change: MembershipChange,
+    deadline: Instant,
+) -> Result<MembershipOutcome, String> {
     match raft.registry.change(change, &CommandOptions::new(deadline)).await {
         Ok(Ok(outcome)) => Ok(outcome),
         Ok(Err(ChangeRefusal::Unfit { why })) => Err(why),
         Ok(Err(_)) | Err(_) => {
-            Err("the cluster cannot change its members at present: see whether `quorate cluster` shows a majority"
+            Err("the cluster cannot change its members at present: see whether `quorate cluster` \
+                shows a majority"
                 .into())
         }
     }
@@ -169,15 +207,22 @@ async fn change(raft: &RaftNode, change: MembershipChange, deadline: Instant) ->
 
 fn audit(call: &str, by: &ClusterMember, node: NodeId) {
     let on = format!("node {node} ({})", by.name);
-    tracing::info!(target: AUDIT, node = by.name, address = %by.addr, on, result = "done", "{call}");
+    tracing::info!(
+        target: AUDIT,
+        node = by.name,
+        address = %by.addr,
+        on,
+        result = "done",
+        "{call}"
+    );
 }
 
 /// Returns the line for a node whose disk is not the one that the cluster knows. The advice has the
 /// id: by its name, a repeated command would remove the member's successor.
 fn empty_disk(id: NodeId, name: &str) -> String {
     format!(
-        "node {name} has come back with an empty disk and no longer knows what it has acknowledged: start it with \
-         --replace, or remove the member with `quorate cluster remove {id}`. If it is another node, give it its own \
-         --name. {RESTORE}"
+        "node {name} has come back with an empty disk and no longer knows what it has \
+         acknowledged: start it with --replace, or remove the member with `quorate cluster remove \
+         {id}`. If it is another node, give it its own --name. {RESTORE}"
     )
 }

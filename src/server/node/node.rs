@@ -73,15 +73,24 @@ impl RunningNode {
     /// Waits until this node has the role that it joins for. Returns a line for the operator, or
     /// never if the node had its role at its start.
     pub async fn joined(&self) -> String {
-        let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else { return pending().await };
+        let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else {
+            return pending().await;
+        };
         let roster = rosters.wait_for(|roster| self.is_joining && roster.has_joined(self.id)).await;
-        let Ok(votes) = roster.map(|roster| roster.voters().contains(&self.id)) else { return pending().await };
-        format!("node {} has joined the cluster as a {}", self.id, if votes { "voter" } else { "learner" })
+        let Ok(votes) = roster.map(|roster| roster.voters().contains(&self.id)) else {
+            return pending().await;
+        };
+        format!(
+            "node {} has joined the cluster as a {}",
+            self.id,
+            if votes { "voter" } else { "learner" }
+        )
     }
 
     /// Returns the lines for the operator after the start.
     pub fn greeting(&self) -> String {
-        let mut lines = self.notices.iter().map(|notice| format!("note: {notice}\n")).collect::<String>();
+        let mut lines =
+            self.notices.iter().map(|notice| format!("note: {notice}\n")).collect::<String>();
         lines += &format!(
             "node {} serves {}://{} ({} unless a path says otherwise), peers at {}",
             self.id, self.scheme, self.http, self.mode, self.peer

@@ -69,7 +69,12 @@ pub struct VerifiedBackup {
 /// Reads a backup with the same checks as a restore, and writes nothing.
 pub fn verify_backup(file: &Path) -> Result<VerifiedBackup, BackupError> {
     let (head, table) = backup::read(file)?;
-    Ok(VerifiedBackup { head, names: table.names_len(), members: table.members_len(), leases: table.leases_len() })
+    Ok(VerifiedBackup {
+        head,
+        names: table.names_len(),
+        members: table.members_len(),
+        leases: table.leases_len(),
+    })
 }
 
 /// The reason for which nothing was restored: one line with the way to fix it.
@@ -77,18 +82,24 @@ pub fn verify_backup(file: &Path) -> Result<VerifiedBackup, BackupError> {
 pub enum RestoreError {
     #[error(transparent)]
     Backup(#[from] BackupError),
-    #[error("{dir} is not empty: restore into an empty directory, which is then the first node's of a new cluster")]
+    #[error(
+        "{dir} is not empty: restore into an empty directory, which is then the first node's of a \
+         new cluster"
+    )]
     NotEmpty { dir: String },
     #[error("cannot use the directory {dir}: {source}; choose another with --data")]
     Unusable { dir: String, source: io::Error },
     #[error("{dir} is in use: stop its node first, or choose another survivor with --from")]
     SurvivorRuns { dir: String },
-    #[error("cannot restore from {dir} ({why}): choose another node's directory with --from, or restore a backup")]
+    #[error(
+        "cannot restore from {dir} ({why}): choose another node's directory with --from, or \
+         restore a backup"
+    )]
     SurvivorUnreadable { dir: String, why: String },
     #[error(
-        "this machine's clock is behind the source, whose revision is {revision}, so tokens could be given out twice: \
-         set the clock, or pass --revision-above with a number that is greater than that revision and than every \
-         token given out since"
+        "this machine's clock is behind the source, whose revision is {revision}, so tokens could \
+         be given out twice: set the clock, or pass --revision-above with a number that is greater \
+         than that revision and than every token given out since"
     )]
     ClockBehind { revision: u64 },
     #[error(transparent)]
@@ -120,7 +131,9 @@ async fn make_directory(
 ) -> Result<Restored, RestoreError> {
     let shown = || dir.display().to_string();
     // A new volume has this directory.
-    let is_unused = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == "lost+found");
+    let is_unused = |entry: io::Result<fs::DirEntry>| {
+        entry.is_ok_and(|entry| entry.file_name() == "lost+found")
+    };
     match fs::read_dir(dir).map(|mut entries| entries.all(is_unused)) {
         Ok(true) => {}
         Ok(false) => return Err(RestoreError::NotEmpty { dir: shown() }),
@@ -130,11 +143,18 @@ async fn make_directory(
     let (from, former_name, term, written_at, mut table) = match source {
         Source::Backup(file) => {
             let (head, table) = backup::read(file)?;
-            (head.cluster, None, head.term, UNIX_EPOCH.checked_add(Duration::from_millis(head.taken_at.0)), table)
+            (
+                head.cluster,
+                None,
+                head.term,
+                UNIX_EPOCH.checked_add(Duration::from_millis(head.taken_at.0)),
+                table,
+            )
         }
         Source::Survivor(data) => {
             let (cluster, name, Survivor { table, term }) = read_survivor(data, dir).await?;
-            let written_at = fs::metadata(data.join("raft/journal")).and_then(|journal| journal.modified());
+            let written_at =
+                fs::metadata(data.join("raft/journal")).and_then(|journal| journal.modified());
             (cluster, Some(name), term, written_at.ok(), table)
         }
     };
@@ -146,8 +166,20 @@ async fn make_directory(
     let cluster = format!("{:016x}", rand::random::<u64>());
     let port = peer.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
     let name = name.or(former_name).unwrap_or_else(|| default_name(&host_name(), port));
-    let member = ClusterMember { name, disk: rand::random(), stays_learner: false, ..ClusterMember::new(peer) };
-    backup::restore(dir, &DataOwner { cluster: cluster.clone(), node: 1 }, &member, table, term + 1).await?;
+    let member = ClusterMember {
+        name,
+        disk: rand::random(),
+        stays_learner: false,
+        ..ClusterMember::new(peer)
+    };
+    backup::restore(
+        dir,
+        &DataOwner { cluster: cluster.clone(), node: 1 },
+        &member,
+        table,
+        term + 1,
+    )
+    .await?;
     // The identity comes last: a directory without one, from an unfinished restore, is refused.
     identity::create(dir, cluster.clone(), member)?;
     Ok(Restored { cluster, from, revision, longest_leases, leases })
@@ -185,15 +217,21 @@ fn first_revision(
 ///
 /// sled writes to whatever it opens, and this may be the last copy of the data. So the files are
 /// copied into the directory `new` first.
-async fn read_survivor(data: &Path, new: &Path) -> Result<(String, String, Survivor), RestoreError> {
+async fn read_survivor(
+    data: &Path,
+    new: &Path,
+) -> Result<(String, String, Survivor), RestoreError> {
     let dir = || data.display().to_string();
     let unreadable = |why: String| RestoreError::SurvivorUnreadable { dir: dir(), why };
-    let StoredIdentity { cluster, node, name, version, .. } = identity::read(data).map_err(|error| match error {
-        IdentityError::Damaged { why, .. } => unreadable(format!("its identity.json is damaged: {why}")),
-        IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
-        IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
-        other => other.into(),
-    })?;
+    let StoredIdentity { cluster, node, name, version, .. } =
+        identity::read(data).map_err(|error| match error {
+            IdentityError::Damaged { why, .. } => {
+                unreadable(format!("its identity.json is damaged: {why}"))
+            }
+            IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
+            IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
+            other => other.into(),
+        })?;
     if cluster.is_empty() {
         return Err(unreadable("its node has never been in a cluster".to_owned()));
     }
@@ -211,7 +249,9 @@ async fn read_survivor(data: &Path, new: &Path) -> Result<(String, String, Survi
     let survivor = survivor.map_err(|error| match error {
         RaftStartError::InUse { .. } => RestoreError::SurvivorRuns { dir: dir() },
         RaftStartError::Damaged { why, .. } => unreadable(format!("it is damaged: {why}")),
-        RaftStartError::Unusable { source, .. } if source.kind() == io::ErrorKind::StorageFull => unusable(source),
+        RaftStartError::Unusable { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
+            unusable(source)
+        }
         RaftStartError::Unusable { source, .. } => unreadable(source.to_string()),
         RaftStartError::OtherNode { .. } | RaftStartError::OtherCluster { .. } => {
             unreadable("its files are of different nodes".to_owned())
@@ -230,7 +270,10 @@ fn copy_survivor(data: &Path, copy: &Path, owner: &DataOwner) -> Result<(), Raft
         return Err(RaftStartError::InUse { path: data.to_owned() });
     }
     if owner.check(&SystemDisk, data)? {
-        ["raft", "snap"].iter().try_for_each(|part| copy_all(&data.join(part), &copy.join(part))).map_err(unusable)?;
+        ["raft", "snap"]
+            .iter()
+            .try_for_each(|part| copy_all(&data.join(part), &copy.join(part)))
+            .map_err(unusable)?;
         owner.claim(&SystemDisk, copy).map_err(unusable)?;
     }
     Ok(())
@@ -255,11 +298,18 @@ mod tests {
     #[test]
     fn c11_a_clock_behind_the_source_is_not_trusted() {
         let at = |micros| UNIX_EPOCH + Duration::from_micros(micros);
-        let first = |now, revision, above| first_revision(at(now), Some(at(500)), revision, above).ok();
+        let first =
+            |now, revision, above| first_revision(at(now), Some(at(500)), revision, above).ok();
         assert_eq!(first(900, 7, None), Some(900));
-        assert_eq!([first(900, 7, Some(800)), first(900, 7, Some(1_000))], [Some(900), Some(1_000)]);
+        assert_eq!(
+            [first(900, 7, Some(800)), first(900, 7, Some(1_000))],
+            [Some(900), Some(1_000)]
+        );
         // Behind the time of the source, and behind its revision.
-        assert_eq!([first(400, 7, None), first(900, 950, None), first(900, 950, Some(940))], [None; 3]);
+        assert_eq!(
+            [first(400, 7, None), first(900, 950, None), first(900, 950, Some(940))],
+            [None; 3]
+        );
         assert_eq!([first(400, 7, Some(1_000)), first(900, 950, Some(1_000))], [Some(1_000); 2]);
     }
 }

@@ -62,7 +62,12 @@ pub struct SecurityArgs {
     pub cluster_key_file: Option<PathBuf>,
     /// Client connections at once; beyond that, the credential that holds most gives way
     /// [default: what --memory and the limit of open files allow]
-    #[arg(long, env = "QUORATE_MAX_CONNECTIONS", value_name = "N", value_parser = number::<u32>(1..=u64::MAX))]
+    #[arg(
+        long,
+        env = "QUORATE_MAX_CONNECTIONS",
+        value_name = "N",
+        value_parser = number::<u32>(1..=u64::MAX)
+    )]
     pub max_connections: Option<u32>,
 }
 
@@ -112,14 +117,22 @@ impl TryFrom<SecurityArgs> for Security {
             }
             (None, None, None, None) => None,
             (Some(_), Some(_), Some(_), None) => {
-                return Err("TLS between nodes also needs --cluster-key-file: write the file with \
+                return Err(
+                    "TLS between nodes also needs --cluster-key-file: write the file with \
                             `openssl rand -hex 32` and copy it to every node"
-                    .to_owned());
+                        .to_owned(),
+                );
             }
             (None, None, None, Some(_)) => {
-                return Err("--cluster-key-file needs --peer-cert, --peer-key and --peer-ca, too".to_owned());
+                return Err("--cluster-key-file needs --peer-cert, --peer-key and --peer-ca, too"
+                    .to_owned());
             }
-            _ => return Err("TLS between nodes needs all three of --peer-cert, --peer-key and --peer-ca".to_owned()),
+            _ => {
+                return Err(
+                    "TLS between nodes needs all three of --peer-cert, --peer-key and --peer-ca"
+                        .to_owned(),
+                );
+            }
         };
         Ok(Self {
             http_tls,
@@ -149,7 +162,11 @@ impl Security {
             http,
             "others can read and change what clients send: pass --tls-cert and --tls-key",
         );
-        warn(self.credentials.is_none(), http, "anyone who reaches it can change everything: pass --credentials");
+        warn(
+            self.credentials.is_none(),
+            http,
+            "anyone who reaches it can change everything: pass --credentials",
+        );
         let advice = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
         warn(
             self.peers.is_none(),
@@ -158,7 +175,8 @@ impl Security {
         );
         if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
             warnings.push(format!(
-                "every user of this machine can join the cluster or pose as a node at {peer}, and so do what --credentials forbids: {advice}"
+                "every user of this machine can join the cluster or pose as a node at {peer}, and \
+                 so do what --credentials forbids: {advice}"
             ));
         }
         warnings
@@ -171,7 +189,9 @@ impl Security {
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<Option<PeerSecurity>, String> {
-        let Some(PeerSecurityFiles { cert, key, ca, cluster_key }) = self.peers.clone() else { return Ok(None) };
+        let Some(PeerSecurityFiles { cert, key, ca, cluster_key }) = self.peers.clone() else {
+            return Ok(None);
+        };
         let files = vec![cert.clone(), key.clone(), ca.clone()];
         let expiries = meter.certificates.clone();
         let tls = reloader.add("peer-cert", files, move || {
@@ -200,21 +220,31 @@ impl Security {
             let expiries = meter.certificates.clone();
             let read = move || {
                 let read = tls::http_server_config(&cert, &key, client_ca.as_deref())?;
-                note_expiry(&expiries, [("tls-cert", Some(&cert)), ("tls-client-ca", client_ca.as_ref())]);
+                note_expiry(
+                    &expiries,
+                    [("tls-cert", Some(&cert)), ("tls-client-ca", client_ca.as_ref())],
+                );
                 Ok::<_, TlsError>(read)
             };
-            terms.tls = Some(reloader.add("tls-cert", files, read).map_err(|e| format!("TLS for clients: {e}"))?);
+            terms.tls = Some(
+                reloader
+                    .add("tls-cert", files, read)
+                    .map_err(|e| format!("TLS for clients: {e}"))?,
+            );
         }
         let credentials = match self.credentials.clone() {
             None => None,
             Some(file) => {
                 let from = file.clone();
-                let text = move || std::fs::read(&from).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+                let text = move || {
+                    std::fs::read(&from).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+                };
                 let same_text = text.clone();
                 let name = file.display().to_string();
                 let read = move || {
                     let named = |why: String| format!("--credentials {name}: {why}");
-                    Credentials::parse(&text().map_err(|e| named(e.to_string()))?).map_err(|e| named(e.to_string()))
+                    Credentials::parse(&text().map_err(|e| named(e.to_string()))?)
+                        .map_err(|e| named(e.to_string()))
                 };
                 let salvage = move || Credentials::salvage(&same_text().ok()?);
                 Some(reloader.add_with_salvage("credentials", vec![file], read, salvage)?)
@@ -296,7 +326,8 @@ impl FileReloader {
             }
             last_stamps = stamps;
             is_salvaged &= !has_changed;
-            let names = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
+            let names =
+                files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
             match read() {
                 Ok(value) => {
                     reloaded.store(Arc::new(value));
@@ -312,7 +343,9 @@ impl FileReloader {
                     {
                         reloaded.store(Arc::new(value));
                         is_salvaged = true;
-                        tracing::error!("{why}; only the good lines of that file count from now on");
+                        tracing::error!(
+                            "{why}; only the good lines of that file count from now on"
+                        );
                     } else if last_error.as_ref() != Some(&why) {
                         tracing::error!("{why}; what was read before stays in force for now");
                     }

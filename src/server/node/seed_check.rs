@@ -68,7 +68,9 @@ impl SeedCheck {
             suspension: watch::Sender::default(),
         };
         if check.may_be_stray() && check.has_other_seeds() {
-            check.suspension.send_replace(Some("this node is asking its seeds for their cluster".to_owned()));
+            check
+                .suspension
+                .send_replace(Some("this node is asking its seeds for their cluster".to_owned()));
         }
         check
     }
@@ -89,7 +91,10 @@ impl SeedCheck {
         while !self.config.seeds.is_empty() {
             let seeds = self.config.seeds.clone();
             let question = self.question();
-            let surveys = join_all(seeds.iter().map(|seed| survey(&self.links, &self.config, seed, &question))).await;
+            let surveys = join_all(
+                seeds.iter().map(|seed| survey(&self.links, &self.config, seed, &question)),
+            )
+            .await;
             let nodes = || surveys.iter().flat_map(|survey| &survey.nodes);
             if let Some((address, _)) = nodes().find(|(_, reply)| self.is_me(reply)) {
                 self.locate_self(address).await;
@@ -124,12 +129,15 @@ impl SeedCheck {
 
     /// Returns whether a response comes from another process with this node's name and disk id.
     fn is_my_copy(&self, reply: &SeedReply) -> bool {
-        !self.is_me(reply) && reply.name == self.at_start.name && matches!(reply.answer, SeedAnswer::Member(_))
+        !self.is_me(reply)
+            && reply.name == self.at_start.name
+            && matches!(reply.answer, SeedAnswer::Member(_))
     }
 
     /// Returns whether this is a cluster of one that its operator has not confirmed by its id.
     fn may_be_stray(&self) -> bool {
-        let is_alone = self.at_start.members.len() == 1 && self.identity.current().members.len() == 1;
+        let is_alone =
+            self.at_start.members.len() == 1 && self.identity.current().members.len() == 1;
         is_alone && self.config.cluster_id.is_none()
     }
 
@@ -159,8 +167,9 @@ impl SeedCheck {
             let was_foreign = matches!(self.findings.get(address), Some(Finding::OtherCluster(_)));
             if matches!(finding, Finding::OtherCluster(_)) && !was_foreign && !self.may_be_stray() {
                 tracing::warn!(
-                    "the seed {} at {address} belongs to another cluster, so clients that use both may see a split \
-                     brain: correct --seeds, or compare the two clusters with `quorate cluster`, and keep only one",
+                    "the seed {} at {address} belongs to another cluster, so clients that use both \
+                     may see a split brain: correct --seeds, or compare the two clusters with \
+                     `quorate cluster`, and keep only one",
                     reply.name
                 );
             }
@@ -174,7 +183,9 @@ impl SeedCheck {
                 DialError::Unreachable(_) => "it does not respond: start it, or check the network",
                 DialError::Refused(why) => why,
             };
-            self.findings.entry(address.clone()).or_insert_with(|| Finding::Unknown(why.to_owned()));
+            self.findings
+                .entry(address.clone())
+                .or_insert_with(|| Finding::Unknown(why.to_owned()));
         }
     }
 
@@ -184,34 +195,47 @@ impl SeedCheck {
         match why {
             _ if why == before => {}
             Some(why) => tracing::warn!("this node does not serve: {why}"),
-            None => tracing::info!("this node serves, because it has found no other cluster among its seeds"),
+            None => tracing::info!(
+                "this node serves, because it has found no other cluster among its seeds"
+            ),
         }
     }
 
     /// Returns why a cluster of one must not serve with the present findings.
     fn find_objection(&self) -> Option<String> {
         let foreign = self.findings.iter().find_map(|(address, finding)| match finding {
-            Finding::OtherCluster(name) => Some(format!("its seed {name} at {address} belongs to another cluster")),
+            Finding::OtherCluster(name) => {
+                Some(format!("its seed {name} at {address} belongs to another cluster"))
+            }
             Finding::ThisNode | Finding::Harmless | Finding::Unknown(_) => None,
         });
         let unknown = self.findings.iter().find_map(|(address, finding)| match finding {
-            Finding::Unknown(why) => Some(format!("it waits to learn the cluster of its seed at {address} ({why})")),
+            Finding::Unknown(why) => {
+                Some(format!("it waits to learn the cluster of its seed at {address} ({why})"))
+            }
             Finding::ThisNode | Finding::Harmless | Finding::OtherCluster(_) => None,
         });
         // DNS may not have the addresses of the other servers yet.
-        let found = 1 + self.findings.values().filter(|finding| !matches!(finding, Finding::ThisNode)).count();
-        let expected = self.config.expected_nodes().unwrap_or(1 + usize::from(self.has_other_seeds()));
-        let missing =
-            (found < expected).then(|| format!("its seeds lead to only {found} of at least {expected} servers"));
+        let found = 1 + self
+            .findings
+            .values()
+            .filter(|finding| !matches!(finding, Finding::ThisNode))
+            .count();
+        let expected =
+            self.config.expected_nodes().unwrap_or(1 + usize::from(self.has_other_seeds()));
+        let missing = (found < expected)
+            .then(|| format!("its seeds lead to only {found} of at least {expected} servers"));
         // Silent seeds are to be expected if the cluster has shrunk, or was meant to have one node.
-        let is_alone_on_purpose = !self.at_start.removed.is_empty() || self.config.expected_nodes() == Some(1);
+        let is_alone_on_purpose =
+            !self.at_start.removed.is_empty() || self.config.expected_nodes() == Some(1);
         let cause = foreign.or(unknown.or(missing).filter(|_| !is_alone_on_purpose))?;
 
         let StoredIdentity { name, cluster, .. } = &self.at_start;
         Some(format!(
-            "node {name} is a cluster of one, and {cause}. To join the cluster of its seeds, restart node {name} with \
-             an empty --data, which discards its entries. Only if its own cluster is the one to keep, and no other \
-             cluster is in use, restart it with --cluster-id {cluster}"
+            "node {name} is a cluster of one, and {cause}. To join the cluster of its seeds, \
+             restart node {name} with an empty --data, which discards its entries. Only if its own \
+             cluster is the one to keep, and no other cluster is in use, restart it with \
+             --cluster-id {cluster}"
         ))
     }
 
@@ -219,18 +243,25 @@ impl SeedCheck {
     /// does not lead other machines here. A container often gets a new address with each start.
     async fn locate_self(&self, found: &str) {
         let advertised = self.links.own_info().peer;
-        let is_automatic = self.config.advertise_peer.is_none() && self.config.peer.ip().is_unspecified();
+        let is_automatic =
+            self.config.advertise_peer.is_none() && self.config.peer.ip().is_unspecified();
         if !is_automatic || advertised == found || advertised.parse::<SocketAddr>().is_err() {
             return;
         }
-        let is_loopback = |address: &str| address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
+        let is_loopback =
+            |address: &str| address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
         let has_moved = match (is_loopback(&advertised), is_loopback(found)) {
             (true, false) => true,
             (false, true) => false,
-            _ => !ask(&self.links, &advertised, &self.question()).await.is_ok_and(|reply| self.is_me(&reply)),
+            _ => !ask(&self.links, &advertised, &self.question())
+                .await
+                .is_ok_and(|reply| self.is_me(&reply)),
         };
         if has_moved {
-            tracing::info!("this node now advertises {found} instead of {advertised}, because its seeds lead there");
+            tracing::info!(
+                "this node now advertises {found} instead of {advertised}, because its seeds lead \
+                 there"
+            );
             let versions = self.links.own_info().versions;
             self.links.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });
         }

@@ -74,9 +74,13 @@ impl SeedAnswer {
     pub fn empty_node(&self) -> Option<EmptyNode> {
         match self.clone() {
             Self::Bootstrapping(node) => Some(node),
-            Self::Empty { disk, seeds, objection } => {
-                Some(EmptyNode { disk, expected: Some(seeds.len().max(1)), seeds, objection, proposal: None })
-            }
+            Self::Empty { disk, seeds, objection } => Some(EmptyNode {
+                disk,
+                expected: Some(seeds.len().max(1)),
+                seeds,
+                objection,
+                proposal: None,
+            }),
             Self::Member(_) | Self::Leader { .. } | Self::Wait(_) | Self::OtherCluster => None,
         }
     }
@@ -85,7 +89,8 @@ impl SeedAnswer {
 /// Returns the message for a node whose `--cluster-id` is not the id of its seed's cluster.
 pub fn wrong_cluster_id(wanted: &str, seed: &str) -> String {
     format!(
-        "--cluster-id is {wanted}, but the seed {seed} is in another cluster: compare the id with `quorate cluster`"
+        "--cluster-id is {wanted}, but the seed {seed} is in another cluster: compare the id with \
+         `quorate cluster`"
     )
 }
 
@@ -99,7 +104,11 @@ pub struct SeedReply {
 }
 
 /// Asks whichever node listens at an address.
-pub async fn ask(links: &Links, address: &str, question: &SeedQuestion) -> Result<SeedReply, DialError> {
+pub async fn ask(
+    links: &Links,
+    address: &str,
+    question: &SeedQuestion,
+) -> Result<SeedReply, DialError> {
     let asking = async {
         let mut link = links.dial(NO_ID, address, Purpose::Founding).await?;
         link.writer.send(&to_payload(question)).await?;
@@ -120,13 +129,25 @@ pub struct SeedSurvey {
 }
 
 /// Sends a question to all addresses of a seed at the same time.
-pub async fn survey(links: &Links, config: &Config, seed: &str, question: &SeedQuestion) -> SeedSurvey {
-    let resolved = timeout(RESOLVE_TIMEOUT, links.resolve(seed)).await.unwrap_or_else(|late| Err(late.into()));
+pub async fn survey(
+    links: &Links,
+    config: &Config,
+    seed: &str,
+    question: &SeedQuestion,
+) -> SeedSurvey {
+    let resolved =
+        timeout(RESOLVE_TIMEOUT, links.resolve(seed)).await.unwrap_or_else(|late| Err(late.into()));
     let addresses = match resolved {
         Ok(addresses) => BTreeSet::from_iter(addresses),
-        Err(error) => return SeedSurvey { nodes: Vec::new(), failures: vec![(seed.to_owned(), error.into())] },
+        Err(error) => {
+            return SeedSurvey {
+                nodes: Vec::new(),
+                failures: vec![(seed.to_owned(), error.into())],
+            };
+        }
     };
-    let ask_at = async |address: SocketAddr| (address, ask(links, &address.to_string(), question).await);
+    let ask_at =
+        async |address: SocketAddr| (address, ask(links, &address.to_string(), question).await);
     let results = join_all(addresses.into_iter().map(ask_at)).await;
 
     // A name often has addresses of both IP versions, although the nodes listen on only one.

@@ -52,10 +52,14 @@ mod tests {
     #[test]
     fn a_torn_id_costs_no_other_id() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(FILE), [&7_u64.to_le_bytes()[..], b"torn"].concat()).unwrap();
+        std::fs::write(dir.path().join(FILE), [&7_u64.to_le_bytes()[..], b"torn"].concat())
+            .unwrap();
         let mut file = StartsFile::lock(&SystemDisk, dir.path()).unwrap().unwrap();
         assert_eq!(file.add(&SystemDisk, 8).unwrap(), [7, 8]);
-        assert_eq!(std::fs::read(dir.path().join(FILE)).unwrap(), [7, 8].map(u64::to_le_bytes).concat());
+        assert_eq!(
+            std::fs::read(dir.path().join(FILE)).unwrap(),
+            [7, 8].map(u64::to_le_bytes).concat()
+        );
         assert!(StartsFile::lock(&SystemDisk, dir.path()).unwrap().is_none());
     }
 }

@@ -138,8 +138,10 @@ impl StartingNode {
             config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
         options.limits = config.client_limits().connections;
         let name = choose_name(&config, &world).await?;
-        let peer_security =
-            config.security.open_peers(name.clone(), &mut reloader, &meter).map_err(NodeError::Security)?;
+        let peer_security = config
+            .security
+            .open_peers(name.clone(), &mut reloader, &meter)
+            .map_err(NodeError::Security)?;
         let identity = open_identity(config.clone(), &world, name).await?;
 
         let http_error = |e| listen_error("clients", "--http", config.http, e);
@@ -204,12 +206,18 @@ impl StartingNode {
         };
         let record = find_cluster(newcomer, &self.waiting).await;
         let store = self.store.clone();
-        self.world.spawn_blocking(move || store.set_cluster(record)).await.map_err(stopped_early)??;
+        self.world
+            .spawn_blocking(move || store.set_cluster(record))
+            .await
+            .map_err(stopped_early)??;
         Ok(())
     }
 
     /// Opens the links of a member. Also returns the connections of nodes that use it as a seed.
-    async fn connect_to_peers(&mut self, identity: &StoredIdentity) -> (ClusterLinks, mpsc::Receiver<Link>) {
+    async fn connect_to_peers(
+        &mut self,
+        identity: &StoredIdentity,
+    ) -> (ClusterLinks, mpsc::Receiver<Link>) {
         let mut addresses = identity.addresses();
         addresses.insert(identity.node, advertised(&self.config, identity, self.peer_port.at));
 
@@ -292,7 +300,8 @@ impl StartingNode {
         let slot = Arc::downgrade(&cp);
         links.set_leader_source(move || slot.upgrade()?.get()?.registry.working_leader());
         let starting_cp = async { cp.try_start(&raft, &links).await.map_err(NodeError::from) };
-        let starting_ap = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
+        let starting_ap =
+            async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
         let starting = async { tokio::try_join!(starting_cp, starting_ap) };
         let (_, gossip) = waiting_for_disk(starting, &self.config.data, &self.waiting).await?;
         self.spawn(cp.clone().start_when_there_is_room(raft, links.clone()));
@@ -339,7 +348,8 @@ impl StartingNode {
         };
         self.spawn(follower.run());
 
-        let monitor = Monitor::new(self.meter.clone(), self.connections.clone(), self.config.data.clone());
+        let monitor =
+            Monitor::new(self.meter.clone(), self.connections.clone(), self.config.data.clone());
         self.spawn(monitor.run(Arc::downgrade(view)));
         self.spawn(observe_usage(Arc::downgrade(view), self.credentials.clone()));
         removed_seen
@@ -348,12 +358,15 @@ impl StartingNode {
     fn build_service(&self, view: &Arc<NodeView>, members: BTreeMap<NodeId, String>) -> Service {
         let slot = view.cp.clone();
         let receivers = move || match slot.get().map(|raft| raft.status().members) {
-            Some(log) if !log.is_empty() => log.into_iter().map(|(id, member)| (id, member.peer)).collect(),
+            Some(log) if !log.is_empty() => {
+                log.into_iter().map(|(id, member)| (id, member.peer)).collect()
+            }
             // `ap` serves before this node's log has the members.
             Some(_) | None => members.clone(),
         };
         let ap = view.gossip.registry.clone();
-        let router = MessageRouter::start(view.cp.clone(), ap.clone(), view.links.clone(), receivers);
+        let router =
+            MessageRouter::start(view.cp.clone(), ap.clone(), view.links.clone(), receivers);
         let backends = Backends {
             cp: view.cp.clone(),
             ap,
@@ -362,7 +375,8 @@ impl StartingNode {
             meter: self.meter.clone(),
         };
         #[cfg(feature = "flaws")]
-        let backends = super::flaws::wrap_registries(&self.config.flaws, &self.world, &view.cp, backends);
+        let backends =
+            super::flaws::wrap_registries(&self.config.flaws, &self.world, &view.cp, backends);
 
         let service = Service::new(backends).with_connections(self.connections.clone());
         match self.credentials.clone() {
@@ -436,18 +450,30 @@ async fn choose_name(config: &Config, world: &World) -> Result<String, NodeError
     Ok(name.unwrap_or_else(|| default_name(&host_name(), config.peer.port())))
 }
 
-async fn open_identity(config: Arc<Config>, world: &World, name: String) -> Result<StoredIdentity, NodeError> {
+async fn open_identity(
+    config: Arc<Config>,
+    world: &World,
+    name: String,
+) -> Result<StoredIdentity, NodeError> {
     let own_world = world.clone();
-    let opening =
-        move || identity::open(&own_world, &config.data, &name, config.cluster_id.as_deref(), config.versions);
+    let opening = move || {
+        identity::open(
+            &own_world,
+            &config.data,
+            &name,
+            config.cluster_id.as_deref(),
+            config.versions,
+        )
+    };
     Ok(world.spawn_blocking(opening).await.map_err(stopped_early)??)
 }
 
 fn memory_notice(config: &Config) -> Option<String> {
     let has = config.memory >> 20;
     let needs = BUDGET_MIN >> 20;
-    (config.memory < BUDGET_MIN)
-        .then(|| format!("this node may be killed: its cgroup has {has} MiB; give it {needs} MiB or more"))
+    (config.memory < BUDGET_MIN).then(|| {
+        format!("this node may be killed: its cgroup has {has} MiB; give it {needs} MiB or more")
+    })
 }
 
 /// Waits until a node with an empty disk has a cluster, and closes its links.
@@ -456,7 +482,9 @@ async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterR
     let answering = me.clone();
     let record = tokio::select! {
         biased;
-        () = newcomers::answer_all(questions, move |_, version, _| ready(answering.answer(version))) => pending().await,
+        () = newcomers::answer_all(questions, move |_, version, _| {
+            ready(answering.answer(version))
+        }) => pending().await,
         record = me.find_cluster(waiting) => record,
     };
     me.links.close();
@@ -464,7 +492,12 @@ async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterR
 }
 
 /// Returns what a node says about itself, as far as its flags and its directory have it.
-fn own_info(config: &Config, identity: &StoredIdentity, http: SocketAddr, peer: String) -> NodeInfo {
+fn own_info(
+    config: &Config,
+    identity: &StoredIdentity,
+    http: SocketAddr,
+    peer: String,
+) -> NodeInfo {
     // A node that listens on all addresses is reached at the host that its peers dial.
     let address = match peer.rsplit_once(':').filter(|_| http.ip().is_unspecified()) {
         Some((host, _)) => format!("{host}:{}", http.port()),
@@ -475,7 +508,10 @@ fn own_info(config: &Config, identity: &StoredIdentity, http: SocketAddr, peer: 
         release: RELEASE.to_owned(),
         versions: config.versions,
         disk: identity.disk,
-        http: config.advertise_http.clone().unwrap_or_else(|| format!("{}://{address}", config.security.http_scheme())),
+        http: config
+            .advertise_http
+            .clone()
+            .unwrap_or_else(|| format!("{}://{address}", config.security.http_scheme())),
         peer,
         ..NodeInfo::default()
     }
@@ -484,23 +520,33 @@ fn own_info(config: &Config, identity: &StoredIdentity, http: SocketAddr, peer: 
 /// Returns the address that other nodes are given for this one. The address on record counts only
 /// if it can lead to where this node listens.
 fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> String {
-    let known = identity.members.get(&identity.node).map(|me| &me.addr).filter(|known| leads_to(known, at));
+    let known =
+        identity.members.get(&identity.node).map(|me| &me.addr).filter(|known| leads_to(known, at));
     let address = config.advertise_peer.as_ref().or(known).cloned();
     address.unwrap_or_else(|| {
-        if at.ip().is_unspecified() { format!("{}:{}", host_name(), at.port()) } else { at.to_string() }
+        if at.ip().is_unspecified() {
+            format!("{}:{}", host_name(), at.port())
+        } else {
+            at.to_string()
+        }
     })
 }
 
 /// Does a part of the start that needs only the disk. If that takes long, the log and `/readyz` say
 /// so.
-async fn waiting_for_disk<T>(work: impl Future<Output = T>, data: &Path, waiting: &watch::Sender<String>) -> T {
+async fn waiting_for_disk<T>(
+    work: impl Future<Output = T>,
+    data: &Path,
+    waiting: &watch::Sender<String>,
+) -> T {
     const SILENCE_MAX: Duration = Duration::from_secs(5);
     let mut work = pin!(work);
     if let Ok(done) = timeout(SILENCE_MAX, &mut work).await {
         return done;
     }
     let why = format!(
-        "this node is still reading or writing {}: unless it has much data, check whether that disk hangs",
+        "this node is still reading or writing {}: unless it has much data, check whether that \
+         disk hangs",
         data.display()
     );
     tracing::warn!("{why}");
@@ -511,7 +557,11 @@ async fn waiting_for_disk<T>(work: impl Future<Output = T>, data: &Path, waiting
 }
 
 /// Locks the data directory, and adds this start to its list. Returns the lock and the list.
-async fn add_start(world: &World, data: PathBuf, start: u64) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
+async fn add_start(
+    world: &World,
+    data: PathBuf,
+    start: u64,
+) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
     let disk = world.disk.clone();
     let adding = world.spawn_blocking(move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
@@ -544,12 +594,18 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
         raft.snapshot_every = tiny.snapshot_every;
         raft.log_kept = tiny.log_kept;
         raft.log_bytes_max = tiny.log_bytes;
-        raft.log_limits = LogLimits { cache_bytes: tiny.cache_bytes, journal_bytes: tiny.journal_bytes };
+        raft.log_limits =
+            LogLimits { cache_bytes: tiny.cache_bytes, journal_bytes: tiny.journal_bytes };
     }
     raft
 }
 
-fn gossip_config(config: &Config, id: NodeId, world: &World, members: &BTreeMap<NodeId, String>) -> GossipConfig {
+fn gossip_config(
+    config: &Config,
+    id: NodeId,
+    world: &World,
+    members: &BTreeMap<NodeId, String>,
+) -> GossipConfig {
     let mut gossip = GossipConfig::new(id, members.clone(), config.data.clone());
     // The API is served only once `cp` has started too, which a slow disk can delay.
     gossip.is_open_to_clients = false;
@@ -567,9 +623,15 @@ fn gossip_config(config: &Config, id: NodeId, world: &World, members: &BTreeMap<
 
 fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Error) -> NodeError {
     let advice = match source.kind() {
-        io::ErrorKind::AddrInUse => format!("another process listens there: stop it or choose another {flag}"),
-        io::ErrorKind::AddrNotAvailable => format!("this machine has no such address: choose another {flag}"),
-        io::ErrorKind::PermissionDenied => format!("that port needs more rights: choose another {flag}"),
+        io::ErrorKind::AddrInUse => {
+            format!("another process listens there: stop it or choose another {flag}")
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            format!("this machine has no such address: choose another {flag}")
+        }
+        io::ErrorKind::PermissionDenied => {
+            format!("that port needs more rights: choose another {flag}")
+        }
         _ => format!("choose another {flag}"),
     };
     NodeError::Listen { what, at, source, advice }

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    Answer, Consistency, CredentialUsage, Entry, FailureReason, Holder, Mode, PAGE_LIMIT_MAX, Page, PrefixUsage, Query,
-    RegistryUsage,
+    Answer, Consistency, CredentialUsage, Entry, FailureReason, Holder, Mode, PAGE_LIMIT_MAX, Page,
+    PrefixUsage, Query, RegistryUsage,
 };
 use quorate_gossip::{GROUP_BYTES, ReplicatedMap};
 use tokio::task::yield_now;
@@ -29,7 +29,9 @@ pub async fn registry_usage(
     deadline: Instant,
 ) -> Result<RegistryUsage, FailureReason> {
     let (registry, consistency, (usage, limits)): (&dyn Registry, _, _) = match mode {
-        Mode::Cp => (cp, Consistency::Stale, cp.get().ok_or(FailureReason::Starting)?.registry.room()),
+        Mode::Cp => {
+            (cp, Consistency::Stale, cp.get().ok_or(FailureReason::Starting)?.registry.room())
+        }
         Mode::Ap => (&*ap.registry, Consistency::Local, ap.registry.room()),
     };
     let credentials = usage.leases.iter().map(|(credential, used)| CredentialUsage {
@@ -40,7 +42,11 @@ pub async fn registry_usage(
     let mut credentials = Vec::from_iter(credentials);
     credentials.sort_by_key(|used| Reverse(used.bytes));
 
-    let scan = PrefixScan { registry, options: QueryOptions::new(deadline, consistency), prefixes: BTreeMap::new() };
+    let scan = PrefixScan {
+        registry,
+        options: QueryOptions::new(deadline, consistency),
+        prefixes: BTreeMap::new(),
+    };
     Ok(RegistryUsage {
         used_bytes: (usage.bytes - usage.garbage) as u64,
         limit_bytes: limits.shared as u64,
@@ -68,7 +74,12 @@ impl PrefixScan<'_> {
         let mut page = page_after(None);
         while let Answer::Groups { groups, next } = self.read(Query::Groups { page }).await? {
             for listed in groups {
-                self.add_list(|page| Query::Members { group: listed.group.clone(), page, node: None }).await?;
+                self.add_list(|page| Query::Members {
+                    group: listed.group.clone(),
+                    page,
+                    node: None,
+                })
+                .await?;
                 if self.registry.mode() == Mode::Ap {
                     self.usage_of(listed.group.as_str()).bytes += GROUP_BYTES as u64;
                 }
@@ -99,7 +110,11 @@ impl PrefixScan<'_> {
         if Instant::now() >= self.options.deadline {
             return Err(FailureReason::Timeout);
         }
-        self.registry.query(query, &self.options).await.map(|reply| reply.value).map_err(|failure| failure.0)
+        self.registry
+            .query(query, &self.options)
+            .await
+            .map(|reply| reply.value)
+            .map_err(|failure| failure.0)
     }
 
     fn add(&mut self, Entry { holder, meta, lease, .. }: &Entry) {
@@ -144,11 +159,14 @@ pub fn largest_user(usage: &RegistryUsage) -> Option<String> {
     {
         match credential {
             Some(name) => return Some(format!("the credential {name}, with {leases} leases")),
-            None if *bytes > 2 * prefix_bytes => return Some(format!("a total of {leases} leases")),
+            None if *bytes > 2 * prefix_bytes => {
+                return Some(format!("a total of {leases} leases"));
+            }
             None => {}
         }
     }
     let PrefixUsage { prefix, names, members, .. } = usage.prefixes.first()?;
-    let place = if prefix.is_empty() { "the top level".to_owned() } else { format!("the prefix {prefix}") };
+    let place =
+        if prefix.is_empty() { "the top level".to_owned() } else { format!("the prefix {prefix}") };
     Some(format!("{place}, with {names} names and {members} members"))
 }

@@ -39,7 +39,9 @@ impl RaftRegistry {
                 biased;
                 () = self.leadership.replaced(term) => Err(NOT_LEADER),
                 permit = reserving => Ok(permit),
-                () = sleep(time_limit) => Err(CommandFailure::NotApplied(FailureReason::Overloaded)),
+                () = sleep(time_limit) => {
+                    Err(CommandFailure::NotApplied(FailureReason::Overloaded))
+                }
             }
         });
         let permit = waiting.await;
@@ -60,7 +62,10 @@ impl RaftRegistry {
 
     fn disk_room(&self) -> DiskRoom {
         // The room of a quorum is unknown during an outage, and for one heartbeat after it.
-        self.quorum_room.lock().expect("no panic while held").unwrap_or_else(|| self.disk.state().room)
+        self.quorum_room
+            .lock()
+            .expect("no panic while held")
+            .unwrap_or_else(|| self.disk.state().room)
     }
 
     /// Returns the usage of the table, and its limits as far as this node knows them.
@@ -89,7 +94,9 @@ impl RaftRegistry {
         if table.bytes() + GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX < limits.unreserved() {
             return Ok(None);
         }
-        let step = proposal.decode().map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
+        let step = proposal
+            .decode()
+            .map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
         let actions = step.commands().iter().map(|command| &command.action);
         let reserved = match room {
             DiskRoom::Deletes if actions.clone().all(is_delete) => Ok(None),
@@ -105,7 +112,8 @@ impl RaftRegistry {
     /// Refuses a step that some member may be unable to apply (protocol V2).
     pub(super) fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
         // By the end of the log: a new leader may not have applied the upgrade yet.
-        let allowed = || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
+        let allowed =
+            || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
         if proposal.version() > 1 && proposal.version() > allowed() {
             let why = "this needs a higher cluster version: quorate cluster upgrade";
             return Err(CommandFailure::NotApplied(FailureReason::Internal(why.to_owned())));

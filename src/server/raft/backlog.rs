@@ -37,7 +37,11 @@ impl Backlog {
 
     /// Waits until there is room for a proposal. Proposals get their room in order of arrival.
     pub async fn reserve(&self, proposal: &Proposal) -> BacklogPermit {
-        self.0.clone().acquire_many_owned(weight(proposal)).await.expect("the semaphore is never closed")
+        self.0
+            .clone()
+            .acquire_many_owned(weight(proposal))
+            .await
+            .expect("the semaphore is never closed")
     }
 }
 

@@ -57,7 +57,8 @@ pub enum BackupError {
     #[error("{file} is not a backup: pass a file that `quorate backup` wrote")]
     NoBackup { file: String },
     #[error(
-        "{file} was written by quorate {release}, in a layout that this release does not read: restore it with that one"
+        "{file} was written by quorate {release}, in a layout that this release does not read: \
+         restore it with that one"
     )]
     OtherLayout { file: String, release: String },
     #[error("{file} is damaged ({why}): take it from another copy, or restore an older backup")]
@@ -123,7 +124,11 @@ impl BackupCheck {
     fn push_table(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
         self.len += bytes.len() as u64;
         self.crc = crc32c::crc32c_append(self.crc, bytes);
-        if self.head.as_ref().is_some_and(|head| self.len > head.len) { Err(BackupDefect::Long) } else { Ok(()) }
+        if self.head.as_ref().is_some_and(|head| self.len > head.len) {
+            Err(BackupDefect::Long)
+        } else {
+            Ok(())
+        }
     }
 
     /// Ends the check, and returns the head of a complete backup.
@@ -173,7 +178,13 @@ pub struct BackupDraft {
 
 impl BackupDraft {
     /// Encodes the whole table once, for its length and checksum. Slow for a large table.
-    pub fn new(release: &str, cluster: &str, table: Table, term: u64, taken_at: UnixMillis) -> io::Result<Self> {
+    pub fn new(
+        release: &str,
+        cluster: &str,
+        table: Table,
+        term: u64,
+        taken_at: UnixMillis,
+    ) -> io::Result<Self> {
         let revision = table.revision();
         let content = SnapshotContent { table, ..SnapshotContent::default() };
         let mut len = 0;
@@ -211,7 +222,10 @@ impl BackupDraft {
 /// Reads a complete and unchanged backup.
 pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     let file = || path.display().to_string();
-    let bytes = offline_world().disk.read(path).map_err(|source| BackupError::Unreadable { file: file(), source })?;
+    let bytes = offline_world()
+        .disk
+        .read(path)
+        .map_err(|source| BackupError::Unreadable { file: file(), source })?;
     let unfit = |why| match why {
         BackupDefect::NoBackup => BackupError::NoBackup { file: file() },
         BackupDefect::Short
@@ -226,8 +240,9 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
         return Err(BackupError::OtherLayout { file: file(), release: head.release });
     }
     let content = &bytes[bytes.len() - head.len as usize..];
-    let SnapshotContent { table, .. } = committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
-        .map_err(|_| unfit(BackupDefect::Content))?;
+    let SnapshotContent { table, .. } =
+        committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
+            .map_err(|_| unfit(BackupDefect::Content))?;
     if table.revision() != head.revision || head.term > TERM_MAX {
         return Err(unfit(BackupDefect::Content));
     }
@@ -253,22 +268,27 @@ pub struct Survivor {
 /// Reads the table of a stopped node. Every entry of its log is applied, even the last ones: they
 /// may have been acknowledged.
 pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
-    let damaged = |why: io::Error| RaftStartError::Damaged { path: data.to_owned(), why: why.to_string() };
+    let damaged =
+        |why: io::Error| RaftStartError::Damaged { path: data.to_owned(), why: why.to_string() };
     let world = &offline_world();
     if !owner.check(&*world.disk, data)? {
         return Err(damaged(io::Error::other("it has no table")));
     }
     // This locks the directory, so that a running node is not read.
-    let (mut log, closed) = LogStore::open(world, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
+    let (mut log, closed) =
+        LogStore::open(world, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
     let snapshots = SnapshotStore::open(world, &data.join("snap"), true, Box::new(Fdatasync))?;
     snapshots.check_log(&log)?;
-    let (mut machine, view) = StateMachine::new(snapshots.clone(), None, Feed::new(1, 1), Arc::default());
+    let (mut machine, view) =
+        StateMachine::new(snapshots.clone(), None, Feed::new(1, 1), Arc::default());
     let read = async {
         if let Some(snapshot) = snapshots.current() {
             machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
         }
         let entries = log.try_get_log_entries(view.now().next_index()..).await?;
-        machine.apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await?;
+        machine
+            .apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None)))))
+            .await?;
         if let Some(why) = view.failure() {
             return Err(io::Error::other(why));
         }
@@ -299,8 +319,13 @@ pub async fn restore(
     write_snapshot(data, owner.node, member, table, at).map_err(unusable)?;
 
     // An empty log that begins after the snapshot, as if the entries before had been purged.
-    let (mut log, closed) =
-        LogStore::open(world, &data.join("raft"), false, Box::new(Fdatasync), LogLimits::default())?;
+    let (mut log, closed) = LogStore::open(
+        world,
+        &data.join("raft"),
+        false,
+        Box::new(Fdatasync),
+        LogLimits::default(),
+    )?;
     log.purge(at).await.map_err(unusable)?;
     log.save_vote(&Vote::new(term, owner.node)).await.map_err(unusable)?;
     drop(log);
@@ -308,11 +333,22 @@ pub async fn restore(
     owner.claim(&*world.disk, data).map_err(unusable)
 }
 
-fn write_snapshot(data: &Path, node: NodeId, member: &ClusterMember, table: Table, at: LogId) -> io::Result<()> {
-    let open = |required| SnapshotStore::open(&offline_world(), &data.join("snap"), required, Box::new(Fdatasync));
+fn write_snapshot(
+    data: &Path,
+    node: NodeId,
+    member: &ClusterMember,
+    table: Table,
+    at: LogId,
+) -> io::Result<()> {
+    let open = |required| {
+        SnapshotStore::open(&offline_world(), &data.join("snap"), required, Box::new(Fdatasync))
+    };
     let nodes = BTreeMap::from([(node, member.clone())]);
     let membership = RaftMembership::new(vec![[node].into()], nodes).map_err(io::Error::other)?;
-    let meta = SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::new(Some(at), membership) };
+    let meta = SnapshotMeta {
+        last_log_id: Some(at),
+        last_membership: StoredMembership::new(Some(at), membership),
+    };
     let content = SnapshotContent { table, ..SnapshotContent::default() };
     let store = open(false).map_err(io::Error::other)?;
     store.build(&meta, &content)?;
@@ -341,7 +377,10 @@ mod tests {
             let name = format!("name-{at}").parse().unwrap();
             let owner = "owner".parse().unwrap();
             let action = Action::register(name, owner, Meta::empty(), None);
-            table.apply(&Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }, &mut Events::default());
+            table.apply(
+                &Command { action, node: 1, at: UnixMillis(1_600_000_000_000) },
+                &mut Events::default(),
+            );
         }
         table
     }

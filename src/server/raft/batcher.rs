@@ -51,7 +51,8 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         R: Future<Output = Vec<A>> + Send + 'static,
     {
         let (queue, calls) = mpsc::channel(QUEUE_LEN_MAX);
-        let collector = Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
+        let collector =
+            Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
         tokio::spawn(collector.run(carry_out));
         Self { queue }
     }
@@ -166,8 +167,10 @@ mod tests {
     #[tokio::test]
     async fn waiting_calls_are_batched_up_to_a_weight_without_cancelled_ones() {
         let (queue, calls) = mpsc::channel(16);
-        let limits = BatchLimits { weight: |number: &u64| *number as usize, weight_max: 4, pace: None };
-        let mut collector = Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
+        let limits =
+            BatchLimits { weight: |number: &u64| *number as usize, weight_max: 4, pace: None };
+        let mut collector =
+            Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
         let mut waiting = Vec::new();
         for number in [1, 9, 2, 1, 3, 9, 1] {
             let (answer, answered) = oneshot::channel::<()>();

@@ -97,7 +97,11 @@ impl DiskUsage {
     /// Asks the file system. Blocks the thread.
     fn of(disk: &dyn Disk, data_dir: &Path) -> Self {
         let len = |file| disk.len(&data_dir.join(file)).unwrap_or(0);
-        Self { log_file: len("raft/db"), snapshot_file: len("snap/db"), space: disk.space(data_dir) }
+        Self {
+            log_file: len("raft/db"),
+            snapshot_file: len("snap/db"),
+            space: disk.space(data_dir),
+        }
     }
 
     /// Returns the free space. A file system that does not report its size counts as large.
@@ -124,7 +128,9 @@ impl DiskUsage {
 
     /// Returns the length of the log at which the node takes no more entries until it has purged.
     pub fn log_limit(&self, data: DataSizes) -> u64 {
-        let spare = self.free().saturating_sub(FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, data.table));
+        let spare = self
+            .free()
+            .saturating_sub(FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, data.table));
         let file = self.log_share().min(self.log_file + spare);
         (file.saturating_sub(SLACK_LEN) / LOG_FACTOR).saturating_sub(OVERSHOOT).max(LOG_LIMIT_MIN)
     }
@@ -134,8 +140,13 @@ impl DiskUsage {
         let fits_snapshot = self.fits_snapshot(data.snapshot, data.table);
         // A log that cannot be purged leaves the last space free, and beyond its own share also
         // the space for sled's slack. The node needs both to take a shorter snapshot of the leader.
-        let slack = if self.log_file > self.log_share() { self.snapshot_growth(data.snapshot, 0) } else { 0 };
-        let needs_free = if !fits_snapshot && data.has_long_log { FREE_FOR_DELETES + slack } else { FREE_MIN };
+        let slack = if self.log_file > self.log_share() {
+            self.snapshot_growth(data.snapshot, 0)
+        } else {
+            0
+        };
+        let needs_free =
+            if !fits_snapshot && data.has_long_log { FREE_FOR_DELETES + slack } else { FREE_MIN };
         if self.free() < needs_free {
             return DiskRoom::Full;
         }
@@ -146,7 +157,8 @@ impl DiskUsage {
             return DiskRoom::Table(0);
         }
         let kept_free = FREE_FOR_DELETES + self.log_share().saturating_sub(self.log_file);
-        let for_snapshots = (self.snapshot_file + self.free()).saturating_sub(kept_free + SNAPSHOT_SLACK);
+        let for_snapshots =
+            (self.snapshot_file + self.free()).saturating_sub(kept_free + SNAPSHOT_SLACK);
         DiskRoom::Table((for_snapshots / (2 * SNAPSHOT_FACTOR)).saturating_sub(OVERSHOOT))
     }
 }
@@ -171,15 +183,26 @@ pub struct DiskBudget {
 impl DiskBudget {
     /// Returns a budget without limits, until the first call to [`set`](Self::set).
     pub fn new(world: &World, data_dir: &Path) -> Self {
-        let state = BudgetState { usage: DiskUsage::default(), room: DiskRoom::UNLIMITED, awaits_purge: false };
-        Self { world: world.clone(), data_dir: Arc::new(data_dir.to_owned()), state: watch::Sender::new(state) }
+        let state = BudgetState {
+            usage: DiskUsage::default(),
+            room: DiskRoom::UNLIMITED,
+            awaits_purge: false,
+        };
+        Self {
+            world: world.clone(),
+            data_dir: Arc::new(data_dir.to_owned()),
+            state: watch::Sender::new(state),
+        }
     }
 
     /// Asks the file system, away from the threads that serve requests: the question may hang.
     pub async fn measure(&self) -> DiskUsage {
         let disk = self.world.disk.clone();
         let data_dir = self.data_dir.clone();
-        self.world.spawn_blocking(move || DiskUsage::of(&*disk, &data_dir)).await.unwrap_or_default()
+        self.world
+            .spawn_blocking(move || DiskUsage::of(&*disk, &data_dir))
+            .await
+            .unwrap_or_default()
     }
 
     pub fn state(&self) -> BudgetState {
@@ -224,7 +247,11 @@ mod tests {
     use super::*;
 
     fn usage(total: u64, log_file: u64, snapshot_file: u64) -> DiskUsage {
-        DiskUsage { log_file, snapshot_file, space: DiskSpace { free: total - log_file - snapshot_file, total } }
+        DiskUsage {
+            log_file,
+            snapshot_file,
+            space: DiskSpace { free: total - log_file - snapshot_file, total },
+        }
     }
 
     #[test]
@@ -232,10 +259,20 @@ mod tests {
         for total in [64 * MIB, 100 * MIB, 300 * MIB, 1 << 30, 1 << 40] {
             let empty = usage(total, 0, 0);
             let limit = empty.room(DataSizes::default()).table_limit();
-            let data = DataSizes { table: limit + OVERSHOOT, snapshot: limit + OVERSHOOT, has_long_log: true };
+            let data = DataSizes {
+                table: limit + OVERSHOOT,
+                snapshot: limit + OVERSHOOT,
+                has_long_log: true,
+            };
             let log_file = LOG_FACTOR * (empty.log_limit(data) + OVERSHOOT) + SLACK_LEN;
-            for snapshot_file in [data.snapshot, 2 * SNAPSHOT_FACTOR * data.snapshot + SNAPSHOT_SLACK] {
-                assert_eq!(usage(total, log_file, snapshot_file).room(data), DiskRoom::Table(limit), "{total}");
+            for snapshot_file in
+                [data.snapshot, 2 * SNAPSHOT_FACTOR * data.snapshot + SNAPSHOT_SLACK]
+            {
+                assert_eq!(
+                    usage(total, log_file, snapshot_file).room(data),
+                    DiskRoom::Table(limit),
+                    "{total}"
+                );
             }
             assert!(limit > 0, "{total}");
         }
@@ -254,7 +291,8 @@ mod tests {
     #[test]
     fn the_room_shrinks_step_by_step_as_another_program_fills_the_disk() {
         let data = DataSizes { table: 10 * MIB, snapshot: 8 * MIB, has_long_log: false };
-        let rooms = (0..=150).rev().map(|free| usage((free + 20) * MIB, 4 * MIB, 16 * MIB).room(data));
+        let rooms =
+            (0..=150).rev().map(|free| usage((free + 20) * MIB, 4 * MIB, 16 * MIB).room(data));
         let rooms = rooms.collect::<Vec<_>>();
         assert!(rooms.is_sorted_by(|earlier, later| earlier >= later), "{rooms:?}");
         assert!(rooms[0].table_limit() > data.table);

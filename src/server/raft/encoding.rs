@@ -62,11 +62,16 @@ pub mod as_record {
 
     use super::Encodable;
 
-    pub fn serialize<T: Encodable, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<T: Encodable, S: Serializer>(
+        value: &T,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         value.to_record().serialize(serializer)
     }
 
-    pub fn deserialize<'de, T: Encodable, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    pub fn deserialize<'de, T: Encodable, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
         T::from_record(T::Record::deserialize(deserializer)?).map_err(serde::de::Error::custom)
     }
 }

@@ -83,7 +83,8 @@ pub enum ForwardReply {
 pub type ForwardResult = Result<ForwardReply, CommandFailure>;
 
 /// The failure at a node that does not lead: nothing was done, and another node has to be asked.
-pub const NOT_LEADER: CommandFailure = CommandFailure::NotApplied(FailureReason::NotLeader { leader: None });
+pub const NOT_LEADER: CommandFailure =
+    CommandFailure::NotApplied(FailureReason::NotLeader { leader: None });
 
 /// Returns the failure for a reply to another request. This is a bug, and nothing is known of the
 /// command.
@@ -95,7 +96,9 @@ impl ForwardRequest {
     /// Returns whether it does no harm if the request is carried out twice.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => true,
+            ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {
+                true
+            }
             ForwardRequest::Command { .. } | ForwardRequest::TransferLead { .. } => false,
         }
     }
@@ -103,9 +106,13 @@ impl ForwardRequest {
     /// Returns how much this request counts towards [`COMMANDS_WEIGHT_MAX`] or [`IDS_MAX`].
     fn weight(&self) -> usize {
         match self {
-            ForwardRequest::Command { proposal } => proposal.weight().max(self.batch_results_weight()),
+            ForwardRequest::Command { proposal } => {
+                proposal.weight().max(self.batch_results_weight())
+            }
             ForwardRequest::KeepAlive(keep) => ids_of(keep),
-            ForwardRequest::ReadIndex | ForwardRequest::TransferLead { .. } | ForwardRequest::Lease(_) => 1,
+            ForwardRequest::ReadIndex
+            | ForwardRequest::TransferLead { .. }
+            | ForwardRequest::Lease(_) => 1,
         }
     }
 
@@ -143,12 +150,19 @@ impl Forwarder {
         contacts: Arc<Contacts>,
         address: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        let connections =
-            Arc::new(Connections { links, contacts, clients: RwLock::default(), address: Box::new(address) });
+        let connections = Arc::new(Connections {
+            links,
+            contacts,
+            clients: RwLock::default(),
+            address: Box::new(address),
+        });
         let batcher = |weight_max, pace| {
             let connections = connections.clone();
-            let limits =
-                BatchLimits { weight: |(_, request, _): &(_, ForwardRequest, _)| request.weight(), weight_max, pace };
+            let limits = BatchLimits {
+                weight: |(_, request, _): &(_, ForwardRequest, _)| request.weight(),
+                weight_max,
+                pace,
+            };
             Arc::new(Batcher::new(limits, move |calls| connections.clone().forward_all(calls)))
         };
         let commands = batcher(COMMANDS_WEIGHT_MAX, None);
@@ -171,7 +185,9 @@ impl Forwarder {
         let batcher = match request {
             ForwardRequest::Command { .. } => &self.commands,
             ForwardRequest::KeepAlive(_) => &self.keep_alives,
-            ForwardRequest::ReadIndex | ForwardRequest::TransferLead { .. } | ForwardRequest::Lease(_) => {
+            ForwardRequest::ReadIndex
+            | ForwardRequest::TransferLead { .. }
+            | ForwardRequest::Lease(_) => {
                 let results = self.connections.ask(peer, &[request], deadline).await?;
                 return results.into_iter().next().ok_or(RpcError::Lost);
             }
@@ -181,7 +197,11 @@ impl Forwarder {
             weight => {
                 // The other half of the time is for the answer.
                 let half = deadline.saturating_duration_since(Instant::now()) / 2;
-                Some(timeout(half, self.batch_results.acquire_many(weight)).await.map_err(|_| RpcError::Overloaded)?)
+                Some(
+                    timeout(half, self.batch_results.acquire_many(weight))
+                        .await
+                        .map_err(|_| RpcError::Overloaded)?,
+                )
             }
         };
         match timeout_at(deadline, batcher.call((peer, request.clone(), deadline))).await {
@@ -202,7 +222,8 @@ impl Connections {
         // All calls go to one leader, except at the moment when it changes.
         for calls in calls.chunk_by(|(one, ..), (other, ..)| one == other) {
             let requests = calls.iter().map(|(_, request, _)| request).collect::<Vec<_>>();
-            let until = calls.iter().map(|(.., deadline)| *deadline).max().expect("there is a call");
+            let until =
+                calls.iter().map(|(.., deadline)| *deadline).max().expect("there is a call");
             match self.ask(calls[0].0, &requests, until).await {
                 Ok(results) => answers.extend(results.into_iter().map(Ok)),
                 Err(silence) => answers.extend(calls.iter().map(|_| Err(silence))),
@@ -227,8 +248,9 @@ impl Connections {
     }
 
     fn client(self: &Arc<Self>, peer: NodeId) -> RpcClient {
-        let open =
-            |clients: &BTreeMap<NodeId, RpcClient>| clients.get(&peer).filter(|client| client.is_open()).cloned();
+        let open = |clients: &BTreeMap<NodeId, RpcClient>| {
+            clients.get(&peer).filter(|client| client.is_open()).cloned()
+        };
         if let Some(client) = open(&self.clients.read().expect("no panic while held")) {
             return client;
         }
@@ -252,12 +274,16 @@ async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut reques
         let address = (strong.address)(peer);
         drop(strong);
         let dialled = match address {
-            Some(address) => timeout(DIAL_TIMEOUT, links.dial(peer, &address, Purpose::Forward)).await,
+            Some(address) => {
+                timeout(DIAL_TIMEOUT, links.dial(peer, &address, Purpose::Forward)).await
+            }
             None => Ok(Err(std::io::Error::from(std::io::ErrorKind::NotFound).into())),
         };
         match dialled {
             Ok(Ok(link)) => {
-                requests.carry(link, LateAnswer::ClosesSilentConnection, move || contacts.heard(peer)).await
+                requests
+                    .carry(link, LateAnswer::ClosesSilentConnection, move || contacts.heard(peer))
+                    .await
             }
             Ok(Err(_)) | Err(_) => requests.give_up(),
         }

@@ -19,7 +19,8 @@ use super::staleness::Freshness;
 use super::state_machine::{Raft, StateView};
 use super::types::{LogId, TypeConfig, Vote};
 
-pub type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+pub type ServerMetrics =
+    openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
 type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
 /// The time after which a disk that has not finished a write counts as hanging.
@@ -88,7 +89,13 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    pub fn new(node: NodeId, raft: &Raft, view: StateView, contacts: Arc<Contacts>, timing: Timing) -> Self {
+    pub fn new(
+        node: NodeId,
+        raft: &Raft,
+        view: StateView,
+        contacts: Arc<Contacts>,
+        timing: Timing,
+    ) -> Self {
         let has_stopped = AtomicBool::new(false);
         let looking = Mutex::default();
         let changed = Notify::new();
@@ -111,7 +118,8 @@ impl Leadership {
         let metrics = self.metrics.borrow_watched();
         let term = metrics.vote.leader_id().term;
         let heard = self.contacts.leader();
-        let leads = metrics.state == ServerState::Leader && metrics.current_leader == Some(self.node);
+        let leads =
+            metrics.state == ServerState::Leader && metrics.current_leader == Some(self.node);
         match heard {
             _ if self.has_stopped() => None,
             Some(leader) if leader.node != self.node && leader.term >= term => Some(leader),
@@ -126,10 +134,14 @@ impl Leadership {
     /// Returns the leader and the term. If both are the same later, nobody else has led meanwhile.
     pub fn current(&self) -> (KnownLeader, u64) {
         match self.latest() {
-            Some(ElectedLeader { term, node }) if node == self.node => (KnownLeader::ThisNode, term),
+            Some(ElectedLeader { term, node }) if node == self.node => {
+                (KnownLeader::ThisNode, term)
+            }
             // The network would keep requests to an unreachable leader and deliver them when nobody
             // expects them any more. It is better to wait for another leader.
-            Some(ElectedLeader { term, node }) if self.contacts.leader_silence() < self.timing.election_max => {
+            Some(ElectedLeader { term, node })
+                if self.contacts.leader_silence() < self.timing.election_max =>
+            {
                 (KnownLeader::Other(node), term)
             }
             Some(_) | None => (KnownLeader::Nobody, 0),
@@ -139,7 +151,8 @@ impl Leadership {
     /// Returns once this node knows a leader of a later term.
     pub async fn replaced(&self, term: u64) {
         let mut leaders = self.contacts.leader.subscribe();
-        if leaders.wait_for(|leader| leader.is_some_and(|leader| leader.term > term)).await.is_err() {
+        if leaders.wait_for(|leader| leader.is_some_and(|leader| leader.term > term)).await.is_err()
+        {
             pending().await
         }
     }
@@ -158,7 +171,8 @@ impl Leadership {
     /// Returns whether a majority has lately accepted this node as its leader. Other frames do not
     /// count: a peer that asks for votes is heard, too.
     pub fn has_majority(&self) -> bool {
-        self.majority_silence(|peer| self.contacts.follower_silence(peer)) < self.timing.election_max
+        self.majority_silence(|peer| self.contacts.follower_silence(peer))
+            < self.timing.election_max
     }
 
     /// Returns the time within which a majority has spoken, this node included.
@@ -184,7 +198,8 @@ impl Leadership {
     pub fn follower_room(&self, peer: NodeId) -> Option<DiskRoom> {
         let room = self.contacts.state().rooms.get(&peer).copied().unwrap_or(DiskRoom::UNLIMITED);
         let responds = self.contacts.follower_silence(peer) < self.timing.election_max;
-        (responds && (room == DiskRoom::Full || !self.contacts.has_hanging_disk(peer))).then_some(room)
+        (responds && (room == DiskRoom::Full || !self.contacts.has_hanging_disk(peer)))
+            .then_some(room)
     }
 
     /// Returns the room that a quorum of the voters has, if this node has `own`. None means that
@@ -211,7 +226,8 @@ impl Leadership {
         let mut stalls = self.contacts.follower_stalls(self.timing.election_max * 2);
         stalls.push((self.node, own_stall));
         stalls.retain(|(_, stall)| *stall >= self.timing.election_max);
-        let stalls_ms = stalls.into_iter().map(|(node, stall)| (node, stall.as_millis() as u64)).collect();
+        let stalls_ms =
+            stalls.into_iter().map(|(node, stall)| (node, stall.as_millis() as u64)).collect();
         self.contacts.set_report(LeaderReport { has_majority: self.has_majority(), stalls_ms });
     }
 
@@ -246,7 +262,9 @@ impl Leadership {
             KnownLeader::Nobody => until,
             // A new leader may write as soon as a majority has answered it once.
             KnownLeader::ThisNode if self.has_majority() => until.min(Instant::now() + POLL_PERIOD),
-            KnownLeader::ThisNode | KnownLeader::Other(_) => until.min(Instant::now() + self.timing.heartbeat),
+            KnownLeader::ThisNode | KnownLeader::Other(_) => {
+                until.min(Instant::now() + self.timing.heartbeat)
+            }
         };
         let look = async {
             let _looking = self.looking.lock().await;
@@ -323,7 +341,11 @@ impl Contacts {
 
     /// Waits until another incarnation of a peer has accepted a connection.
     pub async fn restarted(&self, peer: NodeId, incarnation: u64) {
-        let _ = self.incarnations.subscribe().wait_for(|known| known.get(&peer) != Some(&incarnation)).await;
+        let _ = self
+            .incarnations
+            .subscribe()
+            .wait_for(|known| known.get(&peer) != Some(&incarnation))
+            .await;
     }
 
     /// Notes a frame from this peer.
@@ -338,7 +360,8 @@ impl Contacts {
 
     /// Notes a message from the leader with this vote. Returns false if a later leader is known.
     pub fn heard_leader(&self, vote: &Vote) -> bool {
-        let leader = ElectedLeader { term: vote.leader_id().term, node: vote.leader_id().voted_for };
+        let leader =
+            ElectedLeader { term: vote.leader_id().term, node: vote.leader_id().voted_for };
         let is_latest = self.leader().is_none_or(|known| known.term <= leader.term);
         if is_latest {
             // First, so that those who wait for a leader do not find a silent one.
@@ -350,7 +373,8 @@ impl Contacts {
 
     fn note_leader(&self, leader: ElectedLeader) {
         self.leader.send_if_modified(|known| {
-            known.is_none_or(|known| known.term <= leader.term) && known.replace(leader) != Some(leader)
+            known.is_none_or(|known| known.term <= leader.term)
+                && known.replace(leader) != Some(leader)
         });
     }
 
@@ -362,7 +386,8 @@ impl Contacts {
     /// Notes the commit index that the leader of this term had so long ago.
     pub fn heard_commit(&self, term: u64, committed: Option<LogId>, age: Duration) {
         // Until it has committed an entry of its own, a leader does not know what is committed.
-        if let Some(committed) = committed.filter(|committed| committed.committed_leader_id().term == term)
+        if let Some(committed) =
+            committed.filter(|committed| committed.committed_leader_id().term == term)
             && let Some(at) = Instant::now().checked_sub(age)
         {
             self.state().freshness.note(committed.index(), at);
@@ -403,7 +428,9 @@ impl Contacts {
         // A node that is restarted on a full disk runs without `cp`, and would look healthy.
         let was_full = |peer| self.state().rooms.get(peer) == Some(&DiskRoom::Full);
         let stalls = self.state().stalls.clone();
-        let current = stalls.iter().filter(|(peer, _)| self.follower_silence(**peer) < within || was_full(*peer));
+        let current = stalls
+            .iter()
+            .filter(|(peer, _)| self.follower_silence(**peer) < within || was_full(*peer));
         current.map(|(peer, stall)| (*peer, *stall)).collect()
     }
 
@@ -482,7 +509,11 @@ impl LeaderStatusReader {
     /// A new watcher is also notified of a stall that has already begun.
     pub fn new(leader_status: watch::Receiver<LeaderStatus>) -> Self {
         let now = *leader_status.borrow();
-        Self { leader_status, reported_stalls: now.stalls - u64::from(now.is_stalled), owes_recovery: false }
+        Self {
+            leader_status,
+            reported_stalls: now.stalls - u64::from(now.is_stalled),
+            owes_recovery: false,
+        }
     }
 
     pub fn has_quorum(&self) -> bool {
@@ -523,7 +554,8 @@ pub async fn update_leader_status(
     let began = Instant::now();
     loop {
         ticks.tick().await;
-        let is_stalled = leadership.staleness().unwrap_or(began.elapsed()) >= timing.election_max * 2;
+        let is_stalled =
+            leadership.staleness().unwrap_or(began.elapsed()) >= timing.election_max * 2;
         let has_quorum = !is_stalled && leadership.has_quorum();
         leader_status.send_if_modified(|status| {
             let stalls = status.stalls + u64::from(is_stalled && !status.is_stalled);
@@ -550,7 +582,10 @@ mod tests {
         assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
         assert_eq!(reader.take_change(), None);
         // A new watcher has to know as well.
-        assert_eq!(LeaderStatusReader::new(leader_status.clone()).take_change(), Some(StatusChange::Stalled));
+        assert_eq!(
+            LeaderStatusReader::new(leader_status.clone()).take_change(),
+            Some(StatusChange::Stalled)
+        );
         sender.send_replace(stalled(false, 1));
         assert_eq!(LeaderStatusReader::new(leader_status).take_change(), None);
         assert_eq!(reader.take_change(), Some(StatusChange::Recovered));

@@ -20,7 +20,9 @@ use super::forward::{ForwardReply, ForwardRequest, unexpected_reply};
 use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
 use super::types::{ClusterMember, LogId, Roster, TypeConfig};
-use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits};
+use crate::cluster::{
+    ChangeRefusal, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits,
+};
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 
 /// Most entries that a node may lack to be given a vote or the lead: a majority that needs the node
@@ -51,7 +53,11 @@ enum Plan {
 impl RaftRegistry {
     /// Makes a change. Another node can only be asked to transfer the lead: for a change of the
     /// members, the caller has to ask the leader itself.
-    pub async fn change(&self, change: MembershipChange, call: &CommandOptions) -> Result<Decision, CommandFailure> {
+    pub async fn change(
+        &self,
+        change: MembershipChange,
+        call: &CommandOptions,
+    ) -> Result<Decision, CommandFailure> {
         let MembershipChange::Lead { node: to } = change else {
             return self.make_change(change, call.deadline).await;
         };
@@ -76,7 +82,9 @@ impl RaftRegistry {
         loop {
             match self.catch_up_roster(deadline).await {
                 Ok(()) => {}
-                Err(FailureReason::NotLeader { .. }) if proposed => return Err(Unknown(FailureReason::NoLeader)),
+                Err(FailureReason::NotLeader { .. }) if proposed => {
+                    return Err(Unknown(FailureReason::NoLeader));
+                }
                 Err(why) => return Err(if proposed { Unknown(why) } else { NotApplied(why) }),
             }
             if self.leadership.leader() != KnownLeader::ThisNode {
@@ -88,7 +96,9 @@ impl RaftRegistry {
                 MembershipChange::Promote { node } => plan_promotion(*node, &roster, self),
                 MembershipChange::Remove { node } => plan_removal(*node, &roster, self),
                 MembershipChange::Lead { node } => plan_transfer(*node, &roster, self),
-                MembershipChange::Upgrade => plan_upgrade(&self.ask_versions(&roster).await, &roster),
+                MembershipChange::Upgrade => {
+                    plan_upgrade(&self.ask_versions(&roster).await, &roster)
+                }
             };
             let (changes, then) = match planned {
                 // The last leader's unfinished change comes first.
@@ -107,7 +117,11 @@ impl RaftRegistry {
                 ChangeAttempt::Unknown(why) => return Err(Unknown(why)),
             }
             if Instant::now() + POLL_PERIOD >= deadline {
-                return if proposed { Err(Unknown(FailureReason::Timeout)) } else { Ok(Err(ChangeRefusal::UnderWay)) };
+                return if proposed {
+                    Err(Unknown(FailureReason::Timeout))
+                } else {
+                    Ok(Err(ChangeRefusal::UnderWay))
+                };
             }
             tokio::time::sleep(POLL_PERIOD).await;
         }
@@ -127,12 +141,21 @@ impl RaftRegistry {
 
     /// Proposes a change of the membership with this log id, if it is still the last one. The
     /// proposal goes on after the deadline: between its two steps, everything needs two majorities.
-    async fn propose_change(&self, changes: Changes, basis: Option<LogId>, deadline: Instant) -> ChangeAttempt {
+    async fn propose_change(
+        &self,
+        changes: Changes,
+        basis: Option<LogId>,
+        deadline: Instant,
+    ) -> ChangeAttempt {
         let raft = self.raft.clone();
-        let two_steps =
-            !matches!(changes, ChangeMembers::AddNodes(_) | ChangeMembers::SetNodes(_) | ChangeMembers::RemoveNodes(_));
-        let only_if = Precondition::<TypeConfig>::LastMembershipLogId { last_membership_log_id: basis };
-        let proposing = tokio::spawn(async move { raft.change_membership_if(changes, false, [only_if]).await });
+        let two_steps = !matches!(
+            changes,
+            ChangeMembers::AddNodes(_) | ChangeMembers::SetNodes(_) | ChangeMembers::RemoveNodes(_)
+        );
+        let only_if =
+            Precondition::<TypeConfig>::LastMembershipLogId { last_membership_log_id: basis };
+        let proposing =
+            tokio::spawn(async move { raft.change_membership_if(changes, false, [only_if]).await });
         let Ok(Ok(result)) = timeout_at(deadline, proposing).await else {
             return ChangeAttempt::Unknown(FailureReason::Timeout);
         };
@@ -141,16 +164,23 @@ impl RaftRegistry {
             Ok(_) => ChangeAttempt::Done,
             Err(RaftError::APIError(error)) => match error {
                 // Before the first step or between the two: openraft does not say which.
-                ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => again,
+                ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => {
+                    again
+                }
                 ClientWriteError::ChangeMembershipError(
-                    ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                    ChangeMembershipError::InProgress(_)
+                    | ChangeMembershipError::UncommittedLeaderLog(_),
                 ) => again,
                 ClientWriteError::ChangeMembershipError(error) => {
                     ChangeAttempt::Unknown(FailureReason::Internal(error.to_string()))
                 }
-                ClientWriteError::LogEntryDiscarded(_) => ChangeAttempt::Unknown(FailureReason::NoLeader),
+                ClientWriteError::LogEntryDiscarded(_) => {
+                    ChangeAttempt::Unknown(FailureReason::NoLeader)
+                }
             },
-            Err(RaftError::Fatal(error)) => ChangeAttempt::Unknown(FailureReason::Internal(error.to_string())),
+            Err(RaftError::Fatal(error)) => {
+                ChangeAttempt::Unknown(FailureReason::Internal(error.to_string()))
+            }
         }
     }
 
@@ -168,12 +198,16 @@ impl RaftRegistry {
         loop {
             let target = self.leadership.leader();
             match target {
-                KnownLeader::Other(leader) if matches!(change, MembershipChange::Lead { .. }) && leader == to => {
+                KnownLeader::Other(leader)
+                    if matches!(change, MembershipChange::Lead { .. }) && leader == to =>
+                {
                     return Ok(Ok(MembershipOutcome::Leads { node: leader }));
                 }
                 // Not the wanted leader: the caller asks it next.
                 KnownLeader::Other(leader) => {
-                    return Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) }));
+                    return Err(CommandFailure::NotApplied(FailureReason::NotLeader {
+                        leader: Some(leader),
+                    }));
                 }
                 KnownLeader::ThisNode | KnownLeader::Nobody => {}
             }
@@ -220,7 +254,8 @@ impl RaftRegistry {
     async fn ask_versions(&self, roster: &Roster) -> BTreeMap<NodeId, Option<u16>> {
         let ask = async |(id, addr): (NodeId, String)| {
             // By a new handshake: the member may have gone back to an older release.
-            let answers = id == self.node || self.links.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
+            let answers = id == self.node
+                || self.links.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
             (id, self.links.node_infos().get(&id).filter(|_| answers).map(|info| info.versions.max))
         };
         join_all(roster.members().into_iter().map(ask)).await.into_iter().collect()
@@ -243,13 +278,20 @@ impl RaftRegistry {
             let roster = self.view.roster().borrow().clone();
             let voters = roster.voters();
             let is_waiting = |id: &NodeId| !roster.has_joined(*id) && !voters.contains(id);
-            note_since(&mut down_since, voters.iter().copied().filter(|voter| !self.is_in_reach(*voter)));
+            note_since(
+                &mut down_since,
+                voters.iter().copied().filter(|voter| !self.is_in_reach(*voter)),
+            );
             note_since(&mut waiting_since, roster.members().into_keys().filter(is_waiting));
-            let Some((newcomer, since)) = waiting_since.iter().find(|(id, _)| self.is_prepared(**id)) else { continue };
+            let Some((newcomer, since)) =
+                waiting_since.iter().find(|(id, _)| self.is_prepared(**id))
+            else {
+                continue;
+            };
 
             // A machine that was destroyed just before its successor started is not down yet.
-            let all_respond =
-                down_since.is_empty() && voters.iter().all(|voter| self.silence(*voter) <= since.elapsed());
+            let all_respond = down_since.is_empty()
+                && voters.iter().all(|voter| self.silence(*voter) <= since.elapsed());
             let may_promote = all_respond || !one_more_raises_quorum(voters.len());
             let deadline = Instant::now() + self.timing.election_max * 4;
             // A newcomer replaces a dead voter even if it could be promoted beside it. Otherwise
@@ -257,15 +299,17 @@ impl RaftRegistry {
             if let Some((dead, since)) = down_since.iter().min_by_key(|(_, since)| **since)
                 && remove_dead_after.is_some_and(|limit| since.elapsed() >= limit)
                 && (last_successor != Some(*newcomer) || !may_promote)
-                && let Ok(Ok(_)) = self.make_change(MembershipChange::Remove { node: *dead }, deadline).await
+                && let Ok(Ok(_)) =
+                    self.make_change(MembershipChange::Remove { node: *dead }, deadline).await
             {
                 last_successor = Some(*newcomer);
                 tracing::warn!(
-                    "node {dead} is removed, because it has been down for longer than --remove-dead-after-ms and \
-                     node {newcomer} takes its place"
+                    "node {dead} is removed, because it has been down for longer than \
+                     --remove-dead-after-ms and node {newcomer} takes its place"
                 );
             } else if may_promote {
-                let _ = self.make_change(MembershipChange::Promote { node: *newcomer }, deadline).await;
+                let _ =
+                    self.make_change(MembershipChange::Promote { node: *newcomer }, deadline).await;
             }
         }
     }
@@ -289,7 +333,9 @@ impl RaftRegistry {
             let roster = self.view.roster().borrow().clone();
             let about = self.links.node_infos();
             let changed = roster.membership.membership().nodes().filter_map(|(id, known)| {
-                let about = about.get(id).filter(|about| !about.peer.is_empty() && about.peer != known.addr)?;
+                let about = about
+                    .get(id)
+                    .filter(|about| !about.peer.is_empty() && about.peer != known.addr)?;
                 Some((*id, ClusterMember { addr: about.peer.clone(), ..known.clone() }))
             });
             let changed = changed.collect::<BTreeMap<_, _>>();
@@ -300,7 +346,12 @@ impl RaftRegistry {
                 let deadline = Instant::now() + self.timing.election_max * 4;
                 // The links identify a node by its disk, so a node at another address is the same
                 // member.
-                self.propose_change(ChangeMembers::SetNodes(changed), *roster.membership.log_id(), deadline).await;
+                self.propose_change(
+                    ChangeMembers::SetNodes(changed),
+                    *roster.membership.log_id(),
+                    deadline,
+                )
+                .await;
             }
         }
     }
@@ -322,14 +373,17 @@ impl RaftRegistry {
             return Some(self.log.stall()).filter(|stall| *stall >= self.timing.election_max);
         }
         let stall_ms = self.contacts.report().stalls_ms.get(&node).copied();
-        stall_ms.filter(|_| self.leadership.leader() != KnownLeader::Nobody).map(Duration::from_millis)
+        stall_ms
+            .filter(|_| self.leadership.leader() != KnownLeader::Nobody)
+            .map(Duration::from_millis)
     }
 
     /// Returns the index of the first entry that a node lacks, as far as this leader knows.
     fn next_of(&self, node: NodeId) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.as_ref().and_then(|all| all.get(&node).cloned()).flatten();
+        let matched =
+            metrics.replication.as_ref().and_then(|all| all.get(&node).cloned()).flatten();
         matched.map_or(0, |matched| matched.index() + 1)
     }
 
@@ -340,21 +394,29 @@ impl RaftRegistry {
     }
 
     fn is_prepared(&self, node: NodeId) -> bool {
-        let lacks_little = || self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX);
+        let lacks_little =
+            || self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX);
         // A node that was never heard seems to be in reach just after the start of this one.
-        self.contacts.was_heard(node) && self.is_in_reach(node) && self.lag(node) <= LAG_MAX && lacks_little()
+        self.contacts.was_heard(node)
+            && self.is_in_reach(node)
+            && self.lag(node) <= LAG_MAX
+            && lacks_little()
     }
 
     /// Returns the voter that would be the best next leader.
     pub(super) fn best_successor(&self, roster: &Roster) -> Option<NodeId> {
-        let others = roster.voters().into_iter().filter(|voter| *voter != self.node && self.is_prepared(*voter));
+        let others = roster
+            .voters()
+            .into_iter()
+            .filter(|voter| *voter != self.node && self.is_prepared(*voter));
         others.min_by_key(|voter| (self.lag(*voter), self.disk_stall(*voter)))
     }
 }
 
 /// Makes these nodes the keys of a map. A node that is new there gets the present time.
 fn note_since(since: &mut BTreeMap<NodeId, Instant>, nodes: impl Iterator<Item = NodeId>) {
-    *since = nodes.map(|node| (node, since.get(&node).copied().unwrap_or_else(Instant::now))).collect();
+    *since =
+        nodes.map(|node| (node, since.get(&node).copied().unwrap_or_else(Instant::now))).collect();
 }
 
 /// The result of one proposal.
@@ -396,7 +458,9 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
         let node = *node;
         let peer = known.addr.clone();
         if known.disk != new.disk {
-            return unfit(format!("node {node} at {peer} has the name {name}: give each node its own --name"));
+            return unfit(format!(
+                "node {node} at {peer} has the name {name}: give each node its own --name"
+            ));
         }
         return Plan::Answer(Ok(MembershipOutcome::Member {
             node,
@@ -413,11 +477,17 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
         ));
     }
     if new.version < version {
-        return unfit(format!("the cluster has version {version}: start node {name} with a newer release"));
+        return unfit(format!(
+            "the cluster has version {version}: start node {name} with a newer release"
+        ));
     }
     let node = roster.unused_id(name);
-    let added = MembershipOutcome::Member { node, peer: addr.clone(), role: Role::Learner, now: true };
-    Plan::Propose(ChangeMembers::AddNodes([(node, ClusterMember { version, ..new.clone() })].into()), added)
+    let added =
+        MembershipOutcome::Member { node, peer: addr.clone(), role: Role::Learner, now: true };
+    Plan::Propose(
+        ChangeMembers::AddNodes([(node, ClusterMember { version, ..new.clone() })].into()),
+        added,
+    )
 }
 
 fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
@@ -443,7 +513,9 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
     if one_more_raises_quorum(voters.len())
         && let Some(down) = voters.iter().find(|voter| !leader.is_in_reach(**voter))
     {
-        return refuse(ChangeRefusal::Unfit { why: promotion_waits(node, *down, &roster.records()[down].name) });
+        return refuse(ChangeRefusal::Unfit {
+            why: promotion_waits(node, *down, &roster.records()[down].name),
+        });
     }
     let promoted = MembershipOutcome::Member { node, peer, role: Role::Voter, now: true };
     Plan::Propose(ChangeMembers::AddVoterIds([node].into()), promoted)
@@ -479,7 +551,9 @@ fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> 
         return refusal;
     }
     let successor = match to {
-        Some(node) if node == leader.node => return Plan::Answer(Ok(MembershipOutcome::Leads { node })),
+        Some(node) if node == leader.node => {
+            return Plan::Answer(Ok(MembershipOutcome::Leads { node }));
+        }
         Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_prepared(node)),
         None => leader.best_successor(roster),
     };
@@ -493,17 +567,28 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan
     if speaks.values().all(|version| *version <= Some(present)) {
         return Plan::Answer(Ok(MembershipOutcome::Version { version: present, now: false }));
     }
-    let versions = members.iter().map(|(id, member)| (speaks.get(id).copied().flatten(), &member.name));
+    let versions =
+        members.iter().map(|(id, member)| (speaks.get(id).copied().flatten(), &member.name));
     match versions.min().expect("the leader is a member") {
         (Some(version), _) if version > present => {
-            let raised = members.iter().map(|(id, member)| (*id, ClusterMember { version, ..member.clone() }));
-            Plan::Propose(ChangeMembers::SetNodes(raised.collect()), MembershipOutcome::Version { version, now: true })
+            let raised = members
+                .iter()
+                .map(|(id, member)| (*id, ClusterMember { version, ..member.clone() }));
+            Plan::Propose(
+                ChangeMembers::SetNodes(raised.collect()),
+                MembershipOutcome::Version { version, now: true },
+            )
         }
         (Some(_), name) => refuse(ChangeRefusal::Unfit {
-            why: format!("node {name} speaks nothing above version {present}: start it with the new release first"),
+            why: format!(
+                "node {name} speaks nothing above version {present}: start it with the new release \
+                 first"
+            ),
         }),
         (None, name) => refuse(ChangeRefusal::Unfit {
-            why: format!("node {name} does not answer: start it with the new release first, or remove it"),
+            why: format!(
+                "node {name} does not answer: start it with the new release first, or remove it"
+            ),
         }),
     }
 }
@@ -518,8 +603,12 @@ fn role(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Role {
 
 /// Refuses voters of whom no majority is in reach, since they could not finish this change. A dead
 /// node can always be removed while the others are a majority of the rest.
-fn quorum_risk(voters: impl Iterator<Item = NodeId>, leader: &RaftRegistry) -> Option<ChangeRefusal> {
+fn quorum_risk(
+    voters: impl Iterator<Item = NodeId>,
+    leader: &RaftRegistry,
+) -> Option<ChangeRefusal> {
     let voters = voters.collect::<Vec<_>>();
     let in_reach = voters.iter().filter(|voter| leader.is_in_reach(**voter)).count();
-    (in_reach * 2 <= voters.len()).then_some(ChangeRefusal::QuorumAtRisk { voters: voters.len(), in_reach })
+    (in_reach * 2 <= voters.len())
+        .then_some(ChangeRefusal::QuorumAtRisk { voters: voters.len(), in_reach })
 }

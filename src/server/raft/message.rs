@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
@@ -135,7 +135,11 @@ impl Candidacy {
     }
 
     fn into_request(self) -> VoteRequest<TypeConfig> {
-        VoteRequest { vote: self.vote, last_log_id: self.last, leadership_transfer: self.is_transfer }
+        VoteRequest {
+            vote: self.vote,
+            last_log_id: self.last,
+            leadership_transfer: self.is_transfer,
+        }
     }
 }
 
@@ -177,15 +181,20 @@ enum ResponseRecord {
     Room(DiskRoom),
 }
 
-pub fn encode_heartbeat(request: &AppendEntriesRequest<TypeConfig>, report: LeaderReport) -> Vec<u8> {
-    let AppendEntriesRequest { vote, prev_log_id: previous, entries: _, leader_commit: committed } = *request;
+pub fn encode_heartbeat(
+    request: &AppendEntriesRequest<TypeConfig>,
+    report: LeaderReport,
+) -> Vec<u8> {
+    let AppendEntriesRequest { vote, prev_log_id: previous, entries: _, leader_commit: committed } =
+        *request;
     encode(&RequestHead::Heartbeat { vote, previous, committed, report })
 }
 
 pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
-    let AppendEntriesRequest { vote, prev_log_id: previous, ref entries, leader_commit: committed } = *request;
+    let AppendEntriesRequest { vote, prev_log_id, ref entries, leader_commit } = *request;
     let first = entries.first().map_or(0, |entry| entry.log_id.index());
-    let mut bytes = encode(&RequestHead::Append { vote, previous, committed, first });
+    let head = RequestHead::Append { vote, previous: prev_log_id, committed: leader_commit, first };
+    let mut bytes = encode(&head);
     entries.iter().for_each(|entry| layout::put_with_length(entry, &mut bytes));
     bytes
 }
@@ -216,15 +225,28 @@ pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
     Ok(match head {
         RequestHead::Append { vote, previous, committed, first } => {
             let entries = layout::get_entries(first, bytes)?;
-            RaftRequest::Append(AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed })
+            RaftRequest::Append(AppendEntriesRequest {
+                vote,
+                prev_log_id: previous,
+                entries,
+                leader_commit: committed,
+            })
         }
         RequestHead::Heartbeat { vote, previous, committed, report } => {
-            let request =
-                AppendEntriesRequest { vote, prev_log_id: previous, entries: Vec::new(), leader_commit: committed };
+            let request = AppendEntriesRequest {
+                vote,
+                prev_log_id: previous,
+                entries: Vec::new(),
+                leader_commit: committed,
+            };
             RaftRequest::Heartbeat(request, report)
         }
-        RequestHead::Vote(candidacy) => RaftRequest::Other(SmallRequest::Vote(candidacy.into_request())),
-        RequestHead::PreVote(candidacy) => RaftRequest::Other(SmallRequest::PreVote(candidacy.into_request())),
+        RequestHead::Vote(candidacy) => {
+            RaftRequest::Other(SmallRequest::Vote(candidacy.into_request()))
+        }
+        RequestHead::PreVote(candidacy) => {
+            RaftRequest::Other(SmallRequest::PreVote(candidacy.into_request()))
+        }
         RequestHead::Transfer { from, to, last } => {
             RaftRequest::Other(SmallRequest::Transfer(TransferLeaderRequest::new(from, to, last)))
         }
@@ -239,7 +261,9 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
     encode(&match *response {
         RaftResponse::Append(AppendEntriesResponse::Success) => ResponseRecord::Appended,
         RaftResponse::Append(AppendEntriesResponse::Conflict) => ResponseRecord::Conflict,
-        RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => ResponseRecord::HigherVote(vote),
+        RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => {
+            ResponseRecord::HigherVote(vote)
+        }
         RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_)) => {
             ResponseRecord::Refused("only a part of the entries was taken".to_owned())
         }
@@ -253,7 +277,9 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
         RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual })) => {
             ResponseRecord::TransferLogBehind { expected, actual }
         }
-        RaftResponse::Snapshot(SnapshotResponse { vote }) => ResponseRecord::SnapshotInstalled(vote),
+        RaftResponse::Snapshot(SnapshotResponse { vote }) => {
+            ResponseRecord::SnapshotInstalled(vote)
+        }
         RaftResponse::Refused(ref why) => ResponseRecord::Refused(why.clone()),
         RaftResponse::Alive { stall_ms } => ResponseRecord::Alive { stall_ms },
         RaftResponse::WithRoom(room, ref response) => {
@@ -277,7 +303,9 @@ fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
     Ok(match record {
         ResponseRecord::Appended => RaftResponse::Append(AppendEntriesResponse::Success),
         ResponseRecord::Conflict => RaftResponse::Append(AppendEntriesResponse::Conflict),
-        ResponseRecord::HigherVote(vote) => RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)),
+        ResponseRecord::HigherVote(vote) => {
+            RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))
+        }
         ResponseRecord::Voted { vote, is_granted, last } => {
             RaftResponse::Vote(VoteResponse { vote, vote_granted: is_granted, last_log_id: last })
         }
@@ -288,10 +316,14 @@ fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
         ResponseRecord::TransferLogBehind { expected, actual } => {
             RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
         }
-        ResponseRecord::SnapshotInstalled(vote) => RaftResponse::Snapshot(SnapshotResponse { vote }),
+        ResponseRecord::SnapshotInstalled(vote) => {
+            RaftResponse::Snapshot(SnapshotResponse { vote })
+        }
         ResponseRecord::Refused(why) => RaftResponse::Refused(why),
         ResponseRecord::Alive { stall_ms } => RaftResponse::Alive { stall_ms },
-        ResponseRecord::Room(_) => return Err(Damage("a Raft response reports the room twice".to_owned())),
+        ResponseRecord::Room(_) => {
+            return Err(Damage("a Raft response reports the room twice".to_owned()));
+        }
     })
 }
 

@@ -10,8 +10,8 @@ use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_api::NodeId;
 use tokio::sync::Mutex;
@@ -66,11 +66,25 @@ impl PeerConnection {
     fn new(factory: &NetworkFactory, peer: NodeId, addr: &str, purpose: Purpose) -> Self {
         let links = factory.links.clone();
         let contacts = factory.contacts.clone();
-        Self { links, contacts, peer, addr: addr.to_owned(), purpose, link: None, dialling: JoinSet::new(), owed: 0 }
+        Self {
+            links,
+            contacts,
+            peer,
+            addr: addr.to_owned(),
+            purpose,
+            link: None,
+            dialling: JoinSet::new(),
+            owed: 0,
+        }
     }
 
     /// Sends a request under this vote, and returns the answer. Cancelling loses only the answer.
-    async fn call(&mut self, request: &[u8], vote: &Vote, time_limit: Duration) -> Result<RaftResponse, CallError> {
+    async fn call(
+        &mut self,
+        request: &[u8],
+        vote: &Vote,
+        time_limit: Duration,
+    ) -> Result<RaftResponse, CallError> {
         if self.owed > OWED_MAX {
             self.link = None;
         }
@@ -89,15 +103,19 @@ impl PeerConnection {
         };
         match timeout(time_limit, exchange).await {
             Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
-            Ok(Ok(mut answer)) => rpc::check_response(&mut answer, self.peer, vote).map(|()| answer).map_err(|why| {
-                tracing::warn!(peer = self.peer, "a Raft answer is refused: {why}");
-                failed(why)
-            }),
+            Ok(Ok(mut answer)) => {
+                rpc::check_response(&mut answer, self.peer, vote).map(|()| answer).map_err(|why| {
+                    tracing::warn!(peer = self.peer, "a Raft answer is refused: {why}");
+                    failed(why)
+                })
+            }
             Ok(Err(e)) => {
                 self.link = None;
                 Err(e)
             }
-            Err(_) => Err(RPCError::Unreachable(Unreachable::from_string(format!("no answer within {time_limit:?}")))),
+            Err(_) => Err(RPCError::Unreachable(Unreachable::from_string(format!(
+                "no answer within {time_limit:?}"
+            )))),
         }
     }
 
@@ -120,7 +138,9 @@ impl PeerConnection {
                 biased;
                 received = link.reader.recv() => received.map_err(failed)?,
                 // A peer that loses power closes no connection, and the timeouts are long.
-                () = self.contacts.restarted(self.peer, link.peer_run) => return Err(failed("the peer has restarted")),
+                () = self.contacts.restarted(self.peer, link.peer_run) => {
+                    return Err(failed("the peer has restarted"));
+                }
             };
             self.contacts.heard(self.peer);
             let Some(owed) = self.owed.checked_sub(1) else { return Err(unexpected()) };
@@ -292,20 +312,32 @@ impl PeerClient {
         vote: &Vote,
         option: RPCOption,
     ) -> Result<RaftResponse, CallError> {
-        self.shared.election.lock().await.call(&message::encode_small(request), vote, option.hard_ttl()).await
+        self.shared
+            .election
+            .lock()
+            .await
+            .call(&message::encode_small(request), vote, option.hard_ttl())
+            .await
     }
 
     /// Sends a heartbeat, and notes what the answer says about the peer's disk.
-    async fn heartbeat(&mut self, rpc: &Append, option: RPCOption) -> Result<RaftResponse, CallError> {
+    async fn heartbeat(
+        &mut self,
+        rpc: &Append,
+        option: RPCOption,
+    ) -> Result<RaftResponse, CallError> {
         let contacts = self.connection.contacts.clone();
         let peer = self.connection.peer;
         let mut connection = self.shared.heartbeat.lock().await;
         let request = message::encode_heartbeat(rpc, contacts.report());
-        let (response, stall_ms) = match connection.call(&request, &rpc.vote, option.hard_ttl()).await? {
-            // openraft takes the answer to a heartbeat only as proof that it leads.
-            RaftResponse::Alive { stall_ms } => (RaftResponse::Append(AppendEntriesResponse::Success), stall_ms),
-            response => (response, 0),
-        };
+        let (response, stall_ms) =
+            match connection.call(&request, &rpc.vote, option.hard_ttl()).await? {
+                // openraft takes the answer to a heartbeat only as proof that it leads.
+                RaftResponse::Alive { stall_ms } => {
+                    (RaftResponse::Append(AppendEntriesResponse::Success), stall_ms)
+                }
+                response => (response, 0),
+            };
         contacts.heard_stall(peer, Duration::from_millis(stall_ms));
         Ok(response)
     }
@@ -317,10 +349,16 @@ impl PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, CallError> {
         let pieces = snapshot.snapshot.pieces();
         let last = snapshot.meta.last_log_id;
-        let mut next = message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
+        let mut next =
+            message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
         for at in 0..pieces {
-            let sending = async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
-            let late = |_| RPCError::Unreachable(Unreachable::from_string("the peer does not take the snapshot"));
+            let sending =
+                async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
+            let late = |_| {
+                RPCError::Unreachable(Unreachable::from_string(
+                    "the peer does not take the snapshot",
+                ))
+            };
             timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
             next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
         }
@@ -389,15 +427,23 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let request = message::encode_append(&rpc);
                 tokio::select! {
                     biased;
-                    response = self.connection.call(&request, &rpc.vote, REPLICATION_TIMEOUT) => response?,
-                    () = self.slow_followers.give_up_on(rpc.prev_log_id) => return Err(too_far_behind(peer)),
+                    response = self.connection.call(&request, &rpc.vote, REPLICATION_TIMEOUT) => {
+                        response?
+                    }
+                    () = self.slow_followers.give_up_on(rpc.prev_log_id) => {
+                        return Err(too_far_behind(peer));
+                    }
                 }
             }
         };
         match response {
             RaftResponse::Append(AppendEntriesResponse::Conflict) if was_acknowledged => {
-                self.connection.links.refuse(self.connection.peer, &older_copy(self.connection.peer));
-                Err(failed("the peer's log has gone back behind what it has acknowledged".to_owned()))
+                self.connection
+                    .links
+                    .refuse(self.connection.peer, &older_copy(self.connection.peer));
+                Err(failed(
+                    "the peer's log has gone back behind what it has acknowledged".to_owned(),
+                ))
             }
             RaftResponse::Append(response) => {
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
@@ -405,7 +451,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 }
                 // A heartbeat is also answered without a look at the log.
                 if response.is_success() && self.connection.purpose != Purpose::Heartbeat {
-                    self.acknowledged.note(&rpc.vote, rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id));
+                    self.acknowledged.note(
+                        &rpc.vote,
+                        rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
+                    );
                 }
                 Ok(response)
             }
@@ -417,7 +466,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>, CallError>> {
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>, CallError>,
+    > {
         stream_append_sequential(self, piggyback_commits(requests).boxed(), option)
     }
 
@@ -447,12 +499,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let vote = rpc.vote;
         self.shared.prepare_to_lead();
         // Pre-votes are repeated. In a queue they would delay the vote that follows them.
-        let busy = |_| RPCError::Unreachable(Unreachable::from_string("an earlier request still waits for this peer"));
+        let busy = |_| {
+            RPCError::Unreachable(Unreachable::from_string(
+                "an earlier request still waits for this peer",
+            ))
+        };
         let mut connection = self.shared.election.try_lock().map_err(busy)?;
         let ways_given = self.connection.contacts.ways_given();
         let request = message::encode_small(&SmallRequest::PreVote(rpc));
         match connection.call(&request, &vote, self.election_timeout).await? {
-            _ if self.connection.contacts.ways_given() != ways_given => Err(failed("another candidate goes first")),
+            _ if self.connection.contacts.ways_given() != ways_given => {
+                Err(failed("another candidate goes first"))
+            }
             RaftResponse::Vote(response) => Ok(response),
             _ => Err(unexpected()),
         }

@@ -9,7 +9,9 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal as RaftFatal;
 use openraft::{Config, SnapshotPolicy};
-use quorate_api::{Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
+use quorate_api::{
+    Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis,
+};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
@@ -86,7 +88,10 @@ impl RaftConfig {
             // Only one node: candidates that begin together split the votes.
             founds: cluster_members.keys().next() == Some(&node),
             remove_dead_after: None,
-            cluster_members: cluster_members.into_iter().map(|(id, addr)| (id, ClusterMember::new(addr))).collect(),
+            cluster_members: cluster_members
+                .into_iter()
+                .map(|(id, addr)| (id, ClusterMember::new(addr)))
+                .collect(),
             data_dir,
             timing: Timing::default(),
             barrier: || Box::new(Fdatasync),
@@ -167,7 +172,10 @@ pub struct RaftNode {
     pub(super) slow_followers: Arc<SlowFollowers>,
 }
 
-pub(super) fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, RaftStartError> {
+pub(super) fn openraft_config(
+    config: &RaftConfig,
+    cluster_name: String,
+) -> Result<Config, RaftStartError> {
     let ms = |duration: Duration| duration.as_millis() as u64;
     let timing = &config.timing;
     let raft = Config {
@@ -229,7 +237,9 @@ impl RaftNode {
         let quorum = self.registry.leadership.has_quorum();
         let latest = self.registry.leadership.latest();
         // A new node hears the leader before its log has any members, and cannot reach it yet.
-        let leader = latest.map(|leader| leader.node).filter(|leader| quorum && membership.get_node(leader).is_some());
+        let leader = latest
+            .map(|leader| leader.node)
+            .filter(|leader| quorum && membership.get_node(leader).is_some());
         let role = |id: &NodeId| match () {
             () if leader == Some(*id) => Role::Leader,
             () if membership.voter_ids().any(|voter| voter == *id) => Role::Voter,
@@ -240,7 +250,16 @@ impl RaftNode {
         let members = membership.nodes().map(|(id, node)| {
             let behind = leads.then(|| self.registry.lag(*id));
             let disk_stall = self.registry.disk_stall(*id);
-            (*id, MemberStatus { name: node.name.clone(), peer: node.addr.clone(), role: role(id), behind, disk_stall })
+            (
+                *id,
+                MemberStatus {
+                    name: node.name.clone(),
+                    peer: node.addr.clone(),
+                    role: role(id),
+                    behind,
+                    disk_stall,
+                },
+            )
         });
         RaftStatus {
             leader,
@@ -281,7 +300,11 @@ impl RaftNode {
 
     pub fn memory_used(&self) -> MemoryUsed {
         let RaftRegistry { view, log, .. } = &*self.registry;
-        MemoryUsed { table: view.now().table.bytes(), events: view.events().weight(), log: log.cached_bytes() }
+        MemoryUsed {
+            table: view.now().table.bytes(),
+            events: view.events().weight(),
+            log: log.cached_bytes(),
+        }
     }
 
     pub fn disk_status(&self) -> DiskStatus {
@@ -306,7 +329,13 @@ impl RaftNode {
     /// Returns the voters of each configuration in the last membership of this node's log, applied
     /// or not.
     pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
-        self.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
+        self.raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .clone()
     }
 
     /// Returns a watch on the members and removed nodes, as far as this node has applied the log.
@@ -317,11 +346,15 @@ impl RaftNode {
     /// Writes a snapshot that is as new as this call. Returns the index of its last entry.
     pub async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
         let internal = |e: &dyn std::fmt::Display| FailureReason::Internal(e.to_string());
-        let Some(applied) = self.registry.view.now().applied else { return Err(FailureReason::Starting) };
+        let Some(applied) = self.registry.view.now().applied else {
+            return Err(FailureReason::Starting);
+        };
         if !self.registry.disk.state().room.fits_snapshot() {
             return Err(internal(&"this node's disk has no room for a snapshot: make room on it"));
         }
-        let is_new = |snapshot: Option<LogId>| snapshot.filter(|snapshot| snapshot.index() >= applied.index());
+        let is_new = |snapshot: Option<LogId>| {
+            snapshot.filter(|snapshot| snapshot.index() >= applied.index())
+        };
         let mut metrics = self.raft.metrics();
         let appeared = async {
             loop {
@@ -354,7 +387,8 @@ impl RaftNode {
 
     /// Returns the whole table, as new as this call, as a file.
     pub async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
-        let permit = self.backups.clone().try_acquire_owned().map_err(|_| FailureReason::Overloaded)?;
+        let permit =
+            self.backups.clone().try_acquire_owned().map_err(|_| FailureReason::Overloaded)?;
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
         self.registry.catch_up(&call).await?;
         let table = self.registry.view.now().table.clone();
@@ -375,7 +409,8 @@ impl RaftNode {
         let len = draft.len;
         drop(self.registry.world.spawn_blocking(move || {
             // This fails when the caller has gone.
-            let _ = draft.write(&mut |piece| world.block_on(sender.send(piece)).map_err(io::Error::other));
+            let _ = draft
+                .write(&mut |piece| world.block_on(sender.send(piece)).map_err(io::Error::other));
             drop(permit);
         }));
         Ok(Backup { revision, len, pieces })
@@ -385,7 +420,11 @@ impl RaftNode {
     pub fn log_extent(&self) -> LogExtent {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let index = |id: Option<LogId>| id.map(|id| id.index());
-        LogExtent { purged: index(metrics.purged), snapshot: index(metrics.snapshot), last: metrics.last_log_index }
+        LogExtent {
+            purged: index(metrics.purged),
+            snapshot: index(metrics.snapshot),
+            last: metrics.last_log_index,
+        }
     }
 
     /// Stops taking part. On return the data directory is free, unless a call is still under way or
@@ -394,7 +433,8 @@ impl RaftNode {
         self.tasks.iter().for_each(AbortHandle::abort);
         let Self { registry, raft, snapshots, closed, snapshots_closed, .. } = self;
         // Everything that was acknowledged is on disk, so nothing is lost without this wait.
-        let time_limit = if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
+        let time_limit =
+            if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let until = Instant::now() + time_limit;
         let _ = timeout_at(until, shut_down(raft)).await;
         let world = registry.world.clone();

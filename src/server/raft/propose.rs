@@ -55,7 +55,9 @@ async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepRe
     }
     match raft.client_write(step).await {
         Ok(response) => Ok(response.data),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(refused(forward.reason)),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+            Err(refused(forward.reason))
+        }
         // Another leader discarded the entry, and may still have it, or this node is stopping. The
         // outcome will never be known, which is no bug.
         Err(e) => {
@@ -92,7 +94,11 @@ pub async fn note(raft: &Raft, leadership: u64, step: &Step) -> Result<(), Comma
     let stopping = || CommandFailure::Unknown(FailureReason::stopping());
     let proposal = Proposal::encode(step).expect("notes are short");
     let (responder, done) = ProgressResponder::complete_only();
-    raft.write(proposal).with_leader(leadership).responder(responder).await.map_err(|_| stopping())?;
+    raft.write(proposal)
+        .with_leader(leadership)
+        .responder(responder)
+        .await
+        .map_err(|_| stopping())?;
     match done.await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(not_appended(forward.reason)),

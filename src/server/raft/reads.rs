@@ -134,7 +134,8 @@ impl ReadContext {
             match timeout(self.timing.heartbeat, self.view.wait_for(index)).await {
                 Ok(applied) => return applied,
                 // This node is behind. A new index would be even further ahead.
-                Err(_) if self.leadership.current() == leadership && self.leadership.has_quorum() => {}
+                Err(_)
+                    if self.leadership.current() == leadership && self.leadership.has_quorum() => {}
                 // The index of a leader that was replaced or cut off may never arrive here.
                 Err(_) => return Err(FailureReason::NoLeader),
             }
@@ -157,13 +158,16 @@ impl ReadContext {
             return Err(FailureReason::NoQuorum);
         }
         // Only answers from after this call count.
-        let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time_limit);
+        let option =
+            LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time_limit);
         match self.raft.get_read_linearizer(option).await {
             Ok(linearizer) => Ok(ReadIndex::of(&linearizer)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
                 Err(FailureReason::NotLeader { leader: None })
             }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(FailureReason::NoQuorum),
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                Err(FailureReason::NoQuorum)
+            }
             Err(RaftError::Fatal(e)) => Err(FailureReason::Internal(e.to_string())),
         }
     }
@@ -174,5 +178,7 @@ pub fn check_disk(log: &LogStore) -> Result<(), FailureReason> {
     if log.stall() < DISK_TIMEOUT {
         return Ok(());
     }
-    Err(FailureReason::Internal("this node's disk hangs or is full: ask another node, and check the disk".into()))
+    Err(FailureReason::Internal(
+        "this node's disk hangs or is full: ask another node, and check the disk".into(),
+    ))
 }

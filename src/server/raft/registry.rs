@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder, KeepAliveReply,
-    LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis,
-    WatchFrom, WatchRequest,
+    Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder,
+    KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, Refusal,
+    Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::backlog::Backlog;
 use super::disk_budget::{DiskBudget, DiskRoom};
-use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
+use super::forward::{
+    ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply,
+};
 use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
 use super::log::store::LogStore;
@@ -35,8 +37,8 @@ use crate::net::links::Links;
 use crate::net::rpc::RpcError;
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-    WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
+    WatchFailure, WatchStream,
 };
 use crate::room::TableAdmission;
 use crate::world::World;
@@ -168,10 +170,17 @@ impl RaftRegistry {
 
     /// Returns how much time a lease has left by the leader's clock, once this node's state is as
     /// new. None means that the lease does not exist.
-    async fn lease_time_left(&self, lease: &LeaseId, call: &QueryOptions) -> Result<Option<u64>, QueryFailure> {
-        let options = CommandOptions { forward: call.forward, ..CommandOptions::new(call.deadline) };
+    async fn lease_time_left(
+        &self,
+        lease: &LeaseId,
+        call: &QueryOptions,
+    ) -> Result<Option<u64>, QueryFailure> {
+        let options =
+            CommandOptions { forward: call.forward, ..CommandOptions::new(call.deadline) };
         let reply = self.at_leader(ForwardRequest::Lease(lease.clone()), &options).await;
-        let ForwardReply::Lease { index, left_ms } = reply.map_err(|failure| QueryFailure(failure.into()))? else {
+        let ForwardReply::Lease { index, left_ms } =
+            reply.map_err(|failure| QueryFailure(failure.into()))?
+        else {
             return Err(QueryFailure(unexpected_reply().into()));
         };
         let applied = timeout_at(call.deadline, self.view.wait_for(index)).await;
@@ -190,14 +199,19 @@ impl RaftRegistry {
         revision: u64,
         call: &CommandOptions,
     ) -> Result<u64, CommandFailure> {
-        let is_over =
-            |state: &PublishedState| state.table.revision() >= revision && !state.table.ending().contains(lease);
+        let is_over = |state: &PublishedState| {
+            state.table.revision() >= revision && !state.table.ending().contains(lease)
+        };
         let released = timeout_at(call.deadline, self.view.wait_until(is_over)).await;
         released.unwrap_or(Err(FailureReason::Timeout)).map_err(CommandFailure::Unknown)?;
         Ok(self.view.now().table.revision())
     }
 
-    async fn begin_watch(&self, watch: WatchRequest, deadline: Instant) -> Result<RaftWatch, WatchFailure> {
+    async fn begin_watch(
+        &self,
+        watch: WatchRequest,
+        deadline: Instant,
+    ) -> Result<RaftWatch, WatchFailure> {
         let WatchRequest { filter, from, initial } = watch;
         match from {
             WatchFrom::Now => {
@@ -212,10 +226,14 @@ impl RaftRegistry {
                 Some(revision) => self.watches.after(self.bridge_gap(revision, &filter), filter),
                 None => Err(self.watches.compacted()),
             },
-            WatchFrom::Resume(position) => Ok(match self.reach_position(&position, deadline).await? {
-                Some(revision) => self.watches.resume(self.bridge_gap(revision, &filter), filter),
-                None => self.watches.lost(filter),
-            }),
+            WatchFrom::Resume(position) => {
+                Ok(match self.reach_position(&position, deadline).await? {
+                    Some(revision) => {
+                        self.watches.resume(self.bridge_gap(revision, &filter), filter)
+                    }
+                    None => self.watches.lost(filter),
+                })
+            }
         }
     }
 
@@ -224,28 +242,48 @@ impl RaftRegistry {
     fn bridge_gap(&self, revision: u64, filter: &Filter) -> u64 {
         let table = &self.view.now().table;
         let entry = filter.only_name().and_then(|name| table.name(name));
-        let is_unchanged = entry.is_some_and(|entry| matches!(entry.revision, Revision::Cp(last) if last <= revision));
-        if is_unchanged && revision + 1 < self.watches.feed.bounds().0 { table.revision() } else { revision }
+        let is_unchanged = entry
+            .is_some_and(|entry| matches!(entry.revision, Revision::Cp(last) if last <= revision));
+        if is_unchanged && revision + 1 < self.watches.feed.bounds().0 {
+            table.revision()
+        } else {
+            revision
+        }
     }
 
     /// Returns the revision of a position once this node has reached it: it may come from a node
     /// that was ahead. Returns none if this cluster has never been there (protocol C10).
-    async fn reach_position(&self, position: &Position, deadline: Instant) -> Result<Option<u64>, WatchFailure> {
-        let is_ahead =
-            || matches!(position.revision, Revision::Cp(wanted) if wanted > self.view.now().table.revision());
+    async fn reach_position(
+        &self,
+        position: &Position,
+        deadline: Instant,
+    ) -> Result<Option<u64>, WatchFailure> {
+        let is_ahead = || {
+            matches!(
+                position.revision,
+                Revision::Cp(wanted) if wanted > self.view.now().table.revision()
+            )
+        };
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
-        if self.watches.is_foreign(position) || (is_ahead() && self.catch_up(&call).await.is_ok() && is_ahead()) {
+        if self.watches.is_foreign(position)
+            || (is_ahead() && self.catch_up(&call).await.is_ok() && is_ahead())
+        {
             return Ok(None);
         }
         self.wait_for_revision(position, deadline).await.map(Some).map_err(WatchFailure::Failed)
     }
 
     /// Waits until this node has applied the revision of a position, and returns its number.
-    async fn wait_for_revision(&self, position: &Position, deadline: Instant) -> Result<u64, FailureReason> {
+    async fn wait_for_revision(
+        &self,
+        position: &Position,
+        deadline: Instant,
+    ) -> Result<u64, FailureReason> {
         let Revision::Cp(wanted) = &position.revision else {
             return Err(FailureReason::Internal("a revision of the other mode".into()));
         };
-        let behind = || FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) };
+        let behind =
+            || FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) };
         if self.watches.is_foreign(position) {
             return Err(behind());
         }
@@ -263,7 +301,11 @@ impl Registry for RaftRegistry {
         Mode::Cp
     }
 
-    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        action: Action,
+        call: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = match action {
             // Chosen before the command is forwarded: the table must have the same id on every
             // node.
@@ -278,9 +320,15 @@ impl Registry for RaftRegistry {
         };
         let is_bound = action.lease_bound_to().is_some();
         let step = match (action, &call.by) {
-            (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => Step::Revoke { lease, by },
-            (action, Some(by)) if is_bound => Step::CommandBy { by: by.clone(), command: self.command(action) },
-            (action, _) if crate::FLAWS && self.view.roster().borrow().version() >= NextVersion::NUMBER => {
+            (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => {
+                Step::Revoke { lease, by }
+            }
+            (action, Some(by)) if is_bound => {
+                Step::CommandBy { by: by.clone(), command: self.command(action) }
+            }
+            (action, _)
+                if crate::FLAWS && self.view.roster().borrow().version() >= NextVersion::NUMBER =>
+            {
                 Step::CommandOfNextVersion(NextVersion, self.command(action))
             }
             (action, _) => Step::Command(self.command(action)),
@@ -290,8 +338,12 @@ impl Registry for RaftRegistry {
                 "the command is too long for the log".into(),
             )));
         };
-        let Some(CommandResult { outcome: value, mut revision }) = self.carry_out(proposal, call).await?.pop() else {
-            return Err(CommandFailure::Unknown(FailureReason::Internal("a command had no outcome".into())));
+        let Some(CommandResult { outcome: value, mut revision }) =
+            self.carry_out(proposal, call).await?.pop()
+        else {
+            return Err(CommandFailure::Unknown(FailureReason::Internal(
+                "a command had no outcome".into(),
+            )));
         };
         if let Some(lease) = revoked
             && (value == Outcome::Ended(EndTime::Before) || matches!(step, Step::Revoke { .. }))
@@ -302,7 +354,11 @@ impl Registry for RaftRegistry {
         Ok(Reply { value, revision, provenance: Provenance::default() })
     }
 
-    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(
+        &self,
+        query: Query,
+        call: &QueryOptions,
+    ) -> Result<Reply<Answer>, QueryFailure> {
         let lease_left_ms = match &query {
             // Only the leader knows how much time is left.
             Query::Lease { lease, .. } if call.consistency != Consistency::Stale => {
@@ -323,15 +379,20 @@ impl Registry for RaftRegistry {
                 }
                 // Before the state is taken, which may then be newer than this says, but never
                 // older.
-                let staleness_ms = self.leadership.staleness().map(|staleness| staleness.as_millis() as u64);
+                let staleness_ms =
+                    self.leadership.staleness().map(|staleness| staleness.as_millis() as u64);
                 provenance.staleness_ms = Some(staleness_ms.unwrap_or(STALENESS_UNKNOWN_MS));
             }
             Consistency::Local | Consistency::Quorum(_) => {
-                return Err(QueryFailure(FailureReason::Internal("a consistency of the other mode".into())));
+                return Err(QueryFailure(FailureReason::Internal(
+                    "a consistency of the other mode".into(),
+                )));
             }
         }
         if let Some(position) = &call.min_revision {
-            Box::pin(self.wait_for_revision(position, call.deadline)).await.map_err(QueryFailure)?;
+            Box::pin(self.wait_for_revision(position, call.deadline))
+                .await
+                .map_err(QueryFailure)?;
         }
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());
@@ -342,18 +403,27 @@ impl Registry for RaftRegistry {
         Ok(Reply { value, revision, provenance })
     }
 
-    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        let refused = |why: &str| CommandFailure::NotApplied(FailureReason::Internal(why.to_owned()));
+    async fn batch(
+        &self,
+        actions: Vec<Action>,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        let refused =
+            |why: &str| CommandFailure::NotApplied(FailureReason::Internal(why.to_owned()));
         let count = actions.len();
         if count > BATCH_LEN_MAX {
             return Err(refused("the batch has more commands than one may have"));
         }
-        if actions.iter().any(|a| matches!(a, Action::CreateLease { .. } | Action::RevokeLease { .. })) {
+        if actions
+            .iter()
+            .any(|a| matches!(a, Action::CreateLease { .. } | Action::RevokeLease { .. }))
+        {
             return Err(refused("a batch holds no command of a lease"));
         }
         let at = UnixMillis(self.world.clock.wall_ms());
         let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
-        let commands = actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
+        let commands =
+            actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
         let step = match &call.by {
             Some(by) if is_bound => Step::BatchBy { by: by.clone(), commands },
             _ => Step::Batch(commands),
@@ -365,11 +435,15 @@ impl Registry for RaftRegistry {
         match applied.last().map(|last| last.revision) {
             Some(revision) if applied.len() == count => {
                 let value = applied.into_iter().map(|one| one.outcome).collect();
-                Ok(Reply { value, revision: Revision::Cp(revision), provenance: Provenance::default() })
+                Ok(Reply {
+                    value,
+                    revision: Revision::Cp(revision),
+                    provenance: Provenance::default(),
+                })
             }
-            _ => {
-                Err(CommandFailure::Unknown(FailureReason::Internal("a batch had other outcomes than its own".into())))
-            }
+            _ => Err(CommandFailure::Unknown(FailureReason::Internal(
+                "a batch had other outcomes than its own".into(),
+            ))),
         }
     }
 
@@ -380,21 +454,32 @@ impl Registry for RaftRegistry {
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
         // This mode has no conflict records.
         keep.seen.clear();
-        let len = keep.leases.iter().map(|id| id.as_str().len()).sum::<usize>() + size_of_val(&keep.tokens[..]);
+        let len = keep.leases.iter().map(|id| id.as_str().len()).sum::<usize>()
+            + size_of_val(&keep.tokens[..]);
         let _permit = self.admit(len)?;
         match self.at_leader(ForwardRequest::KeepAlive(keep), call).await? {
-            ForwardReply::KeptAlive { leases, revision } => {
-                Ok(Reply { value: leases, revision: Revision::Cp(revision), provenance: Provenance::default() })
-            }
+            ForwardReply::KeptAlive { leases, revision } => Ok(Reply {
+                value: leases,
+                revision: Revision::Cp(revision),
+                provenance: Provenance::default(),
+            }),
             _ => Err(unexpected_reply()),
         }
     }
 
-    async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        watch: WatchRequest,
+        deadline: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         Ok(Box::new(self.begin_watch(watch, deadline).await?))
     }
 
-    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+    fn check_history(
+        &self,
+        since: Option<&Position>,
+        wants: &dyn Fn(&Name) -> bool,
+    ) -> Option<HistoryCheck> {
         let table = &self.view.now().table;
         // The entries of a long lease vanish from queries before their events exist (protocol C5).
         if !table.ending().is_empty() {
@@ -407,14 +492,18 @@ impl Registry for RaftRegistry {
             }
             Some(_) | None => false,
         };
-        let position = Position { revision: Revision::Cp(table.revision()), cluster: Some(self.watches.cluster) };
+        let position = Position {
+            revision: Revision::Cp(table.revision()),
+            cluster: Some(self.watches.cluster),
+        };
         Some(HistoryCheck { position, is_unchanged })
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {
         let Token::Cp(issued) = token else { return true };
         let state = self.view.now();
-        issued <= state.table.revision() && state.table.entry_of(holder).is_none_or(|entry| entry.token != token)
+        issued <= state.table.revision()
+            && state.table.entry_of(holder).is_none_or(|entry| entry.token != token)
     }
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
@@ -425,7 +514,11 @@ impl Registry for RaftRegistry {
 
 impl RaftRegistry {
     /// Has the leader carry out a request, wherever the leader is.
-    pub(super) async fn at_leader(&self, request: ForwardRequest, call: &CommandOptions) -> ForwardResult {
+    pub(super) async fn at_leader(
+        &self,
+        request: ForwardRequest,
+        call: &CommandOptions,
+    ) -> ForwardResult {
         use CommandFailure::{NotApplied, Unknown};
         let deadline = call.deadline;
         let began = Instant::now();
@@ -439,7 +532,9 @@ impl RaftRegistry {
                 break FailureReason::NotLeader { leader: Some(leader) };
             }
             match self.ask(target, term, &request, deadline).await {
-                Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) if target != KnownLeader::ThisNode => {
+                Ok(Err(NotApplied(FailureReason::NotLeader { .. })))
+                    if target != KnownLeader::ThisNode =>
+                {
                     forwards += 1;
                     if forwards == FORWARDS_MAX {
                         break FailureReason::NoLeader;
@@ -450,7 +545,9 @@ impl RaftRegistry {
                 Ok(Err(NotApplied(reason))) => break reason,
                 Ok(result) => return result,
                 Err(RpcError::Overloaded) => break FailureReason::Overloaded,
-                Err(RpcError::Lost) if Instant::now() >= deadline => return Err(Unknown(FailureReason::Timeout)),
+                Err(RpcError::Lost) if Instant::now() >= deadline => {
+                    return Err(Unknown(FailureReason::Timeout));
+                }
                 // The connection broke, or the leader was replaced.
                 Err(RpcError::Lost) if request.is_repeatable() => was_lost = true,
                 Err(RpcError::Lost) => return Err(Unknown(FailureReason::NoLeader)),
@@ -491,8 +588,12 @@ impl RaftRegistry {
             match request {
                 ForwardRequest::Command { .. } => sleep(self.timing.election_min / 2).await,
                 ForwardRequest::TransferLead { .. } => sleep(self.timing.election_max).await,
-                ForwardRequest::KeepAlive(_) if injected!(self.flaws, WaitForOldLeader) => std::future::pending().await,
-                ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {}
+                ForwardRequest::KeepAlive(_) if injected!(self.flaws, WaitForOldLeader) => {
+                    std::future::pending().await
+                }
+                ForwardRequest::ReadIndex
+                | ForwardRequest::KeepAlive(_)
+                | ForwardRequest::Lease(_) => {}
             }
         };
         tokio::select! {
@@ -503,7 +604,11 @@ impl RaftRegistry {
     }
 
     /// Carries out a step, and returns the result of each of its commands.
-    async fn carry_out(&self, proposal: Proposal, call: &CommandOptions) -> Result<Vec<CommandResult>, CommandFailure> {
+    async fn carry_out(
+        &self,
+        proposal: Proposal,
+        call: &CommandOptions,
+    ) -> Result<Vec<CommandResult>, CommandFailure> {
         let _permit = self.admit(proposal.bytes().len())?;
         match self.at_leader(ForwardRequest::Command { proposal }, call).await? {
             ForwardReply::Applied(results) => Ok(results),
@@ -521,7 +626,9 @@ impl RaftRegistry {
                 self.check_version(&proposal)?;
                 let permit = self.admit_to_log(&proposal, deadline).await?;
                 let permit = Some(permit).filter(|_| !injected!(self.flaws, UnlimitedBacklog));
-                until_deadline(deadline, self.proposals.call((proposal, permit))).await.map(ForwardReply::Applied)
+                until_deadline(deadline, self.proposals.call((proposal, permit)))
+                    .await
+                    .map(ForwardReply::Applied)
             }
             ForwardRequest::TransferLead { to } => {
                 let change = MembershipChange::Lead { node: to };
@@ -543,7 +650,11 @@ impl RaftRegistry {
     }
 
     /// Carries out a request from a peer. It is not forwarded again.
-    pub(super) async fn answer_peer(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
+    pub(super) async fn answer_peer(
+        &self,
+        request: ForwardRequest,
+        deadline: Instant,
+    ) -> ForwardResult {
         let _permit = match &request {
             ForwardRequest::Command { proposal } => {
                 let refused = |why| CommandFailure::NotApplied(FailureReason::Internal(why));
@@ -551,7 +662,9 @@ impl RaftRegistry {
                 Some(self.admit(proposal.bytes().len())?)
             }
             ForwardRequest::KeepAlive(_) => Some(self.admit(0)?),
-            ForwardRequest::TransferLead { .. } | ForwardRequest::ReadIndex | ForwardRequest::Lease(_) => None,
+            ForwardRequest::TransferLead { .. }
+            | ForwardRequest::ReadIndex
+            | ForwardRequest::Lease(_) => None,
         };
         self.answer(request, deadline).await
     }
@@ -562,5 +675,7 @@ async fn until_deadline<T>(
     deadline: Instant,
     result: impl Future<Output = Result<Result<T, CommandFailure>, CommandFailure>>,
 ) -> Result<T, CommandFailure> {
-    timeout_at(deadline, result).await.unwrap_or(Err(CommandFailure::Unknown(FailureReason::Timeout)))?
+    timeout_at(deadline, result)
+        .await
+        .unwrap_or(Err(CommandFailure::Unknown(FailureReason::Timeout)))?
 }

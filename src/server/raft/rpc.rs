@@ -21,7 +21,8 @@ use super::election::machine::PeerProcess;
 use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
 use super::log::store::LogStore;
 use super::message::{
-    LeaderReport, ROOM_SINCE_VERSION, RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response,
+    LeaderReport, ROOM_SINCE_VERSION, RaftRequest, RaftResponse, SmallRequest, decode_request,
+    encode_response,
 };
 use super::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
 use super::snapshot_format::PIECE_LEN_MAX;
@@ -72,7 +73,9 @@ impl RpcServer {
         let mut incoming = None;
         loop {
             let received = match incoming {
-                Some(_) => timeout(PIECE_TIMEOUT, link.reader.recv()).await.unwrap_or_else(|late| Err(late.into())),
+                Some(_) => timeout(PIECE_TIMEOUT, link.reader.recv())
+                    .await
+                    .unwrap_or_else(|late| Err(late.into())),
                 None => link.reader.recv().await,
             };
             let Ok(bytes) = received else { return };
@@ -82,10 +85,13 @@ impl RpcServer {
                 Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
             };
             let own = self.progress();
-            let reports_room = matches!(request, RaftRequest::Heartbeat(..)) && link.version >= ROOM_SINCE_VERSION;
+            let reports_room =
+                matches!(request, RaftRequest::Heartbeat(..)) && link.version >= ROOM_SINCE_VERSION;
             let response = match check_request(&request, link.peer, own) {
                 Ok(()) if self.lacks_committed(&request, own) => {
-                    return self.links.refuse(link.peer, &lost_writes(link.peer, self.links.identity().node));
+                    return self
+                        .links
+                        .refuse(link.peer, &lost_writes(link.peer, self.links.identity().node));
                 }
                 // The leader reads no response before it has sent all pieces, but it notices when
                 // the connection closes.
@@ -132,22 +138,34 @@ impl RpcServer {
 
     /// Returns whether a request announces a snapshot that does not fit on this node's disk.
     async fn lacks_room_for_snapshot(&self, request: &RaftRequest) -> bool {
-        let RaftRequest::Other(SmallRequest::Snapshot { pieces, .. }) = request else { return false };
+        let RaftRequest::Other(SmallRequest::Snapshot { pieces, .. }) = request else {
+            return false;
+        };
         let bytes = u64::from(*pieces) * PIECE_LEN_MAX as u64;
-        let has_room = self.snapshots.on_disk(move |store| Ok(store.has_room(bytes))).await.unwrap_or(false);
+        let has_room =
+            self.snapshots.on_disk(move |store| Ok(store.has_room(bytes))).await.unwrap_or(false);
         if !has_room {
-            tracing::warn!(bytes, "this node cannot catch up in cp: make room on its disk for the leader's snapshot");
+            tracing::warn!(
+                bytes,
+                "this node cannot catch up in cp: make room on its disk for the leader's snapshot"
+            );
         }
         !has_room
     }
 
     /// Returns none if there is nothing to answer yet.
-    async fn answer(&self, request: RaftRequest, incoming: &mut Option<IncomingSnapshot>) -> Option<RaftResponse> {
+    async fn answer(
+        &self,
+        request: RaftRequest,
+        incoming: &mut Option<IncomingSnapshot>,
+    ) -> Option<RaftResponse> {
         let refused = |e: &dyn std::fmt::Display| RaftResponse::Refused(e.to_string());
         Some(match request {
             RaftRequest::Heartbeat(request, report) => self.heartbeat(request, report).await,
             // Each request would wait, with its connection and its entries, until the disk is back.
-            _ if self.log.sync_times().stall() >= DISK_TIMEOUT => refused(&"this node's disk hangs"),
+            _ if self.log.sync_times().stall() >= DISK_TIMEOUT => {
+                refused(&"this node's disk hangs")
+            }
             RaftRequest::Append(request) => {
                 if self.later_vote(&request.vote).is_none() {
                     self.heard_leader(&request);
@@ -158,34 +176,45 @@ impl RpcServer {
                 {
                     return Some(refused(&"this node's disk has no room for more entries"));
                 }
-                self.raft.append_entries(request).await.map_or_else(|e| refused(&e), RaftResponse::Append)
+                self.raft
+                    .append_entries(request)
+                    .await
+                    .map_or_else(|e| refused(&e), RaftResponse::Append)
             }
             RaftRequest::Other(SmallRequest::Vote(request)) => {
                 self.elector.vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
             }
-            RaftRequest::Other(SmallRequest::PreVote(request)) => RaftResponse::Vote(self.elector.pre_vote(&request)),
-            RaftRequest::Other(SmallRequest::Transfer(request)) => {
-                self.raft.handle_transfer_leader(request).await.map_or_else(|e| refused(&e), RaftResponse::Transfer)
+            RaftRequest::Other(SmallRequest::PreVote(request)) => {
+                RaftResponse::Vote(self.elector.pre_vote(&request))
             }
+            RaftRequest::Other(SmallRequest::Transfer(request)) => self
+                .raft
+                .handle_transfer_leader(request)
+                .await
+                .map_or_else(|e| refused(&e), RaftResponse::Transfer),
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
                 // An incomplete snapshot on this connection is given up.
                 *incoming = None;
                 let permit = self.snapshots.reserve().await;
                 match self.snapshots.on_disk(|store| store.draft()).await {
                     Ok(draft) => {
-                        let snapshot = IncomingSnapshot { vote, meta, missing: pieces, draft, permit };
+                        let snapshot =
+                            IncomingSnapshot { vote, meta, missing: pieces, draft, permit };
                         self.install_if_complete(incoming, snapshot).await?
                     }
                     Err(e) => refused(&e),
                 }
             }
             RaftRequest::Piece(piece) => {
-                let Some(IncomingSnapshot { vote, meta, missing, mut draft, permit }) = incoming.take() else {
+                let Some(IncomingSnapshot { vote, meta, missing, mut draft, permit }) =
+                    incoming.take()
+                else {
                     return Some(RaftResponse::Refused("no snapshot was announced".into()));
                 };
                 match self.snapshots.on_disk(move |_| draft.push(&piece).map(|()| draft)).await {
                     Ok(draft) => {
-                        let snapshot = IncomingSnapshot { vote, meta, missing: missing - 1, draft, permit };
+                        let snapshot =
+                            IncomingSnapshot { vote, meta, missing: missing - 1, draft, permit };
                         self.install_if_complete(incoming, snapshot).await?
                     }
                     Err(e) => refused(&e),
@@ -195,7 +224,11 @@ impl RpcServer {
     }
 
     /// Answers a heartbeat without waiting for the disk (protocol C14).
-    async fn heartbeat(&self, request: AppendEntriesRequest<TypeConfig>, report: LeaderReport) -> RaftResponse {
+    async fn heartbeat(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+        report: LeaderReport,
+    ) -> RaftResponse {
         // Reads rely on this check. A vote counts only once it is stored, so no later leader has
         // been elected with this node's help.
         if let Some(later) = self.later_vote(&request.vote) {
@@ -208,7 +241,8 @@ impl RpcServer {
             if self.log.stall() < self.timing.election_max
                 && let Ok(answer) = timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await
             {
-                return answer.map_or_else(|e| RaftResponse::Refused(e.to_string()), RaftResponse::Append);
+                return answer
+                    .map_or_else(|e| RaftResponse::Refused(e.to_string()), RaftResponse::Append);
             }
         }
         RaftResponse::Alive { stall_ms: self.log.stall().as_millis() as u64 }
@@ -223,7 +257,11 @@ impl RpcServer {
     fn heard_leader(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let is_latest = self.contacts.heard_leader(&request.vote);
         if is_latest {
-            self.contacts.heard_commit(request.vote.leader_id().term, request.leader_commit, Duration::ZERO);
+            self.contacts.heard_commit(
+                request.vote.leader_id().term,
+                request.leader_commit,
+                Duration::ZERO,
+            );
         }
         is_latest
     }
@@ -242,7 +280,9 @@ impl RpcServer {
         // Checked before openraft has it: an error in the state machine would end this node.
         let snapshot = match self.snapshots.on_disk(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
-            Err(e) => return Some(RaftResponse::Refused(format!("the snapshot cannot be read: {e}"))),
+            Err(e) => {
+                return Some(RaftResponse::Refused(format!("the snapshot cannot be read: {e}")));
+            }
         };
         Some(match self.raft.install_full_snapshot(arrived.vote, snapshot).await {
             Ok(response) => {
@@ -267,8 +307,8 @@ fn contradicts(entry: LogId, committed: LogId) -> bool {
 /// Returns the line for the operators of a leader that lacks committed entries, and of this node.
 fn lost_writes(leader: NodeId, me: NodeId) -> String {
     format!(
-        "node {leader} was elected without writes that node {me} has as acknowledged, so some node runs on an older \
-         copy of its data directory. {}",
+        "node {leader} was elected without writes that node {me} has as acknowledged, so some node \
+         runs on an older copy of its data directory. {}",
         choose_history(me)
     )
 }
@@ -318,7 +358,11 @@ pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> R
 }
 
 /// Checks this peer's answer to a request that was sent under this vote, and corrects a false vote.
-pub fn check_response(response: &mut RaftResponse, peer: NodeId, sent: &Vote) -> Result<(), String> {
+pub fn check_response(
+    response: &mut RaftResponse,
+    peer: NodeId,
+    sent: &Vote,
+) -> Result<(), String> {
     let vote = match response {
         RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => vote,
         RaftResponse::Vote(answer) => &mut answer.vote,
@@ -351,7 +395,10 @@ pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Str
     for entry in &append.entries {
         let next = last.map_or(Some(0), |last| last.index().checked_add(1));
         if Some(entry.log_id.index()) != next || term(entry.log_id) < last.map_or(0, term) {
-            return Err(format!("entry {} does not follow the one before it", entry.log_id.index()));
+            return Err(format!(
+                "entry {} does not follow the one before it",
+                entry.log_id.index()
+            ));
         }
         check_payload(entry)?;
         last = Some(entry.log_id);
@@ -372,14 +419,23 @@ fn check_payload(entry: &LogEntry) -> Result<(), String> {
 /// Checks that there is a set of voters. Decoding has checked that no set is empty, and that each
 /// voter has an address.
 fn check_membership(membership: &RaftMembership) -> Result<(), String> {
-    if membership.get_joint_config().is_empty() { Err("a membership without voters".to_owned()) } else { Ok(()) }
+    if membership.get_joint_config().is_empty() {
+        Err("a membership without voters".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
-fn check_snapshot(vote: &Vote, meta: &SnapshotMeta, committed: Option<LogId>) -> Result<(), String> {
+fn check_snapshot(
+    vote: &Vote,
+    meta: &SnapshotMeta,
+    committed: Option<LogId>,
+) -> Result<(), String> {
     check_term(meta.last_log_id, vote)?;
     check_membership(meta.last_membership.membership())?;
     let Some(last) = meta.last_log_id else { return Err("a snapshot of nothing".to_owned()) };
-    let contradicts = committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
+    let contradicts =
+        committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
     if contradicts || last.index() > INDEX_MAX {
         return Err(format!("a snapshot up to entry {}, which cannot be", last.index()));
     }

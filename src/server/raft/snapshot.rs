@@ -133,7 +133,11 @@ impl SnapshotData {
             SnapshotData::Stored(StoredSnapshot { store, record }) => {
                 let piece = store.piece(record.id, at);
                 // Checked afterwards, because a deletion may have shortened the piece.
-                if store.keeps(record) { piece } else { Err(io::Error::other("the snapshot has been deleted")) }
+                if store.keeps(record) {
+                    piece
+                } else {
+                    Err(io::Error::other("the snapshot has been deleted"))
+                }
             }
             SnapshotData::Received(received) => received.draft.store.piece(received.draft.id, at),
         }
@@ -150,7 +154,8 @@ impl SnapshotDraft {
         // A shorter piece is the last one.
         if piece.len() == PIECE_LEN_MAX {
             let ahead = self.pieces + PLACEHOLDER_PIECES;
-            row_keys(self.id, ahead..ahead + 1).try_for_each(|key| disk.insert(&key, Vec::new()))?;
+            row_keys(self.id, ahead..ahead + 1)
+                .try_for_each(|key| disk.insert(&key, Vec::new()))?;
         }
         for (row, bytes) in (0..).zip(piece.chunks(ROW_LEN)) {
             disk.insert(&key(self.id, self.pieces, row), bytes.to_vec())?;
@@ -162,7 +167,9 @@ impl SnapshotDraft {
 
     /// Removes the placeholders that the last piece has left empty, and those after it.
     fn remove_placeholders(&self, disk: &SledDatabase) -> io::Result<()> {
-        for key in row_keys(self.id, self.pieces.saturating_sub(1)..self.pieces + PLACEHOLDER_PIECES) {
+        for key in
+            row_keys(self.id, self.pieces.saturating_sub(1)..self.pieces + PLACEHOLDER_PIECES)
+        {
             if disk.get(&key)?.is_some_and(|row| row.is_empty()) {
                 disk.remove(&key)?;
             }
@@ -215,11 +222,24 @@ impl SnapshotStore {
         let world = world.clone();
         let disk = disk.into();
         let path = path.to_owned();
-        Ok(Arc::new(Self { world, disk, path, current, next_id, garbage, draft_permit, _open, when_closed }))
+        Ok(Arc::new(Self {
+            world,
+            disk,
+            path,
+            current,
+            next_id,
+            garbage,
+            draft_permit,
+            _open,
+            when_closed,
+        }))
     }
 
     /// Begins work on this store, away from the threads that serve requests.
-    pub fn on_disk<T, F>(self: &Arc<Self>, work: F) -> impl Future<Output = io::Result<T>> + use<T, F>
+    pub fn on_disk<T, F>(
+        self: &Arc<Self>,
+        work: F,
+    ) -> impl Future<Output = io::Result<T>> + use<T, F>
     where
         T: Send + 'static,
         F: FnOnce(&Arc<Self>) -> io::Result<T> + Send + 'static,
@@ -232,7 +252,10 @@ impl SnapshotStore {
     /// Checks that the log has all entries after the snapshot. openraft would start without the
     /// missing ones (openraft #2222).
     pub fn check_log(&self, log: &LogStore) -> Result<(), RaftStartError> {
-        let next = self.record().and_then(|record| record.meta.last_log_id).map_or(0, |last| last.index() + 1);
+        let next = self
+            .record()
+            .and_then(|record| record.meta.last_log_id)
+            .map_or(0, |last| last.index() + 1);
         if log.is_purged(next) {
             let why = format!("the snapshot ends before entry {next}, and the log begins after it");
             return Err(RaftStartError::Damaged { path: self.path.clone(), why });
@@ -256,7 +279,8 @@ impl SnapshotStore {
     /// Returns whether somebody reads a snapshot, for example to send it to a peer.
     pub fn is_read(&self) -> bool {
         let is_read = |record: &Arc<SnapshotRecord>| Arc::strong_count(record) > 1;
-        let current = self.current.lock().expect("no panic while held").as_ref().is_some_and(is_read);
+        let current =
+            self.current.lock().expect("no panic while held").as_ref().is_some_and(is_read);
         current || self.garbage().iter().any(is_read)
     }
 
@@ -268,7 +292,11 @@ impl SnapshotStore {
     /// Returns whether the disk has room for a new snapshot of this many bytes.
     pub fn has_room(&self, len: u64) -> bool {
         let snapshot_file = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
-        let usage = DiskUsage { snapshot_file, space: self.world.disk.space(&self.path), ..DiskUsage::default() };
+        let usage = DiskUsage {
+            snapshot_file,
+            space: self.world.disk.space(&self.path),
+            ..DiskUsage::default()
+        };
         usage.fits_snapshot(self.size(), len)
     }
 
@@ -305,21 +333,38 @@ impl SnapshotStore {
     pub fn draft(self: &Arc<Self>) -> io::Result<SnapshotDraft> {
         self.delete_garbage_if(|_| true)?;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        Ok(SnapshotDraft { store: self.clone(), id, pieces: 0, crc: 0, published: AtomicBool::new(false) })
+        Ok(SnapshotDraft {
+            store: self.clone(),
+            id,
+            pieces: 0,
+            crc: 0,
+            published: AtomicBool::new(false),
+        })
     }
 
     /// Writes a snapshot and makes it the current one, unless the current one is newer.
-    pub fn build(self: &Arc<Self>, meta: &SnapshotMeta, content: &SnapshotContent) -> io::Result<Snapshot> {
+    pub fn build(
+        self: &Arc<Self>,
+        meta: &SnapshotMeta,
+        content: &SnapshotContent,
+    ) -> io::Result<Snapshot> {
         let mut draft = self.draft()?;
         snapshot_format::encode(content, &mut |piece| draft.push(&piece))?;
         let record = self.publish(meta, &draft)?;
         self.delete_garbage()?;
         let meta = record.meta.clone();
-        Ok(Snapshot { meta, snapshot: SnapshotData::Stored(StoredSnapshot { store: self.clone(), record }) })
+        Ok(Snapshot {
+            meta,
+            snapshot: SnapshotData::Stored(StoredSnapshot { store: self.clone(), record }),
+        })
     }
 
     /// Makes this snapshot the current one, and returns its content.
-    pub fn install(self: &Arc<Self>, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<SnapshotContent> {
+    pub fn install(
+        self: &Arc<Self>,
+        meta: &SnapshotMeta,
+        data: &SnapshotData,
+    ) -> io::Result<SnapshotContent> {
         match data {
             SnapshotData::Stored(StoredSnapshot { store, record }) if Arc::ptr_eq(self, store) => {
                 self.load(record.id, record.pieces, record.crc)
@@ -336,15 +381,27 @@ impl SnapshotStore {
         }
     }
 
-    fn publish(&self, meta: &SnapshotMeta, draft: &SnapshotDraft) -> io::Result<Arc<SnapshotRecord>> {
+    fn publish(
+        &self,
+        meta: &SnapshotMeta,
+        draft: &SnapshotDraft,
+    ) -> io::Result<Arc<SnapshotRecord>> {
         let mut disk = self.disk();
-        if let Some(current) = self.record().filter(|current| current.meta.last_log_id > meta.last_log_id) {
+        if let Some(current) =
+            self.record().filter(|current| current.meta.last_log_id > meta.last_log_id)
+        {
             return Ok(current);
         }
         draft.remove_placeholders(&disk)?;
         disk.commit()?;
-        let record = SnapshotRecord { id: draft.id, meta: meta.clone(), pieces: draft.pieces, crc: draft.crc };
-        let mut bytes = postcard::to_extend(&record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
+        let record = SnapshotRecord {
+            id: draft.id,
+            meta: meta.clone(),
+            pieces: draft.pieces,
+            crc: draft.crc,
+        };
+        let mut bytes =
+            postcard::to_extend(&record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         disk.insert(CURRENT, bytes)?;
         disk.commit()?;
@@ -419,7 +476,9 @@ fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
         return Err(damaged());
     }
     match content.split_first() {
-        Some((&SNAPSHOT_VERSION, record)) => postcard::from_bytes(record).map(Some).map_err(io::Error::other),
+        Some((&SNAPSHOT_VERSION, record)) => {
+            postcard::from_bytes(record).map(Some).map_err(io::Error::other)
+        }
         _ => Err(io::Error::other("the current snapshot is of another version")),
     }
 }

@@ -23,7 +23,10 @@ pub struct SnapshotContent {
 }
 
 /// Encodes the content in pieces of at most [`PIECE_LEN_MAX`].
-pub fn encode(content: &SnapshotContent, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
+pub fn encode(
+    content: &SnapshotContent,
+    sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
+) -> io::Result<()> {
     let mut failed = None;
     let pieces = Cutter { sink, failed: &mut failed, current: vec![SNAPSHOT_VERSION] };
     let done = postcard::serialize_with_flavor(content, pieces);
@@ -31,7 +34,9 @@ pub fn encode(content: &SnapshotContent, sink: &mut dyn FnMut(Bytes) -> io::Resu
 }
 
 /// Decodes what [`encode`] wrote, wherever it is cut into pieces.
-pub fn decode<P: AsRef<[u8]>>(pieces: impl Iterator<Item = io::Result<P>>) -> io::Result<SnapshotContent> {
+pub fn decode<P: AsRef<[u8]>>(
+    pieces: impl Iterator<Item = io::Result<P>>,
+) -> io::Result<SnapshotContent> {
     let mut joiner = Joiner { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
     match joiner.byte() {
         Ok(SNAPSHOT_VERSION) => {}
@@ -124,7 +129,9 @@ impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> Joiner<P, I> {
     }
 }
 
-impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flavors::Flavor<'de> for Joiner<P, I> {
+impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flavors::Flavor<'de>
+    for Joiner<P, I>
+{
     /// True if bytes are left. An error is the one that ended the pieces.
     type Remainder = io::Result<bool>;
     type Source = I;
@@ -145,7 +152,10 @@ impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flav
         if self.rest().len() >= len {
             let from = self.at;
             self.at += len;
-            return Ok(self.current.as_ref().map_or(&[], |piece| &piece.as_ref()[from..from + len]));
+            return Ok(self
+                .current
+                .as_ref()
+                .map_or(&[], |piece| &piece.as_ref()[from..from + len]));
         }
         // Grows with the bytes that are there, and trusts no length.
         self.gathered.clear();
@@ -184,7 +194,9 @@ mod tests {
             let name = format!("name-{at}").parse().unwrap();
             let owner = "owner".parse().unwrap();
             let action = Action::register(name, owner, meta, None);
-            content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+            content
+                .table
+                .apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
         }
         content
     }
@@ -203,7 +215,10 @@ mod tests {
     fn content_is_decoded_wherever_it_is_cut() {
         let content = content(1_000);
         let whole = pieces(&content).concat();
-        assert!(pieces(&content).len() > 3 && pieces(&content).iter().all(|piece| piece.len() <= PIECE_LEN_MAX));
+        assert!(
+            pieces(&content).len() > 3
+                && pieces(&content).iter().all(|piece| piece.len() <= PIECE_LEN_MAX)
+        );
         assert_eq!(decode(pieces(&content).into_iter().map(Ok)).unwrap(), content);
         for len in [1, 2, 3, 7, 100, 4_096, whole.len()] {
             assert_eq!(decode(whole.chunks(len).map(Ok)).unwrap(), content, "cut into {len}");
@@ -219,7 +234,9 @@ mod tests {
         let longer = [&whole[..], b"x"].concat();
         assert!(decode(longer.chunks(5).map(Ok)).is_err());
         let other = [&[SNAPSHOT_VERSION + 1], &whole[1..]].concat();
-        assert!(decode(other.chunks(5).map(Ok)).unwrap_err().to_string().contains("another version"));
+        assert!(
+            decode(other.chunks(5).map(Ok)).unwrap_err().to_string().contains("another version")
+        );
     }
 
     #[test]
@@ -231,7 +248,11 @@ mod tests {
             if taken == 3 { Err(io::Error::other("the disk is full")) } else { Ok(()) }
         });
         assert_eq!(full.unwrap_err().to_string(), "the disk is full");
-        let torn = pieces(&content).into_iter().take(2).map(Ok).chain([Err(io::Error::other("piece 2 is missing"))]);
+        let torn = pieces(&content)
+            .into_iter()
+            .take(2)
+            .map(Ok)
+            .chain([Err(io::Error::other("piece 2 is missing"))]);
         assert_eq!(decode(torn).unwrap_err().to_string(), "piece 2 is missing");
     }
 }

@@ -24,7 +24,9 @@ impl Freshness {
     pub fn note(&mut self, committed: u64, at: Instant) {
         match self.marks.back() {
             Some((last, _)) if committed < *last => return,
-            Some((last, _)) if committed == *last || self.marks.len() == MARKS_MAX => drop(self.marks.pop_back()),
+            Some((last, _)) if committed == *last || self.marks.len() == MARKS_MAX => {
+                self.marks.pop_back();
+            }
             Some(_) | None => {}
         }
         self.marks.push_back((committed, at));
@@ -33,7 +35,9 @@ impl Freshness {
     /// Returns that time for a state that has applied all entries before `next`. None means that
     /// the node has not caught up since it started.
     pub fn fresh_at(&mut self, next: u64) -> Option<Instant> {
-        while let Some((_, at)) = self.marks.front().copied().filter(|(committed, _)| *committed < next) {
+        while let Some((_, at)) =
+            self.marks.front().copied().filter(|(committed, _)| *committed < next)
+        {
             self.marks.pop_front();
             self.fresh_at = self.fresh_at.max(Some(at));
         }

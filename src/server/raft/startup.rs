@@ -19,7 +19,9 @@ use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use super::log::fault::DiskFaultSwitch;
 use super::log::store::{CloseSignal, LogStore};
 use super::network::NetworkFactory;
-use super::node::{RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure};
+use super::node::{
+    RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure,
+};
 use super::propose::proposals;
 use super::reads::{ReadContext, Reads};
 use super::registry::RaftRegistry;
@@ -37,7 +39,10 @@ use crate::net::links::{Links, Purpose};
 const BACKUPS_MAX: usize = 4;
 
 /// Opens the data directory, takes the links of `cp`, and runs.
-pub fn start(config: RaftConfig, links: Links) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
+pub fn start(
+    config: RaftConfig,
+    links: Links,
+) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
     // Boxed, so that it is compiled in this crate alone, and not again in the tests.
     Box::pin(start_parts(config, links))
 }
@@ -115,10 +120,19 @@ async fn open(
         let required = owner.check(&*world.disk, &data)?;
         world.disk.wait_when_full(&data.join("snap"));
         world.disk.wait_when_full(&data.join("raft"));
-        let snapshots =
-            SnapshotStore::open(&world, &data.join("snap"), required, fault.wrap(&world, Box::new(Fdatasync)))?;
-        let (log, closed) =
-            LogStore::open(&world, &data.join("raft"), required, fault.wrap(&world, barrier()), limits)?;
+        let snapshots = SnapshotStore::open(
+            &world,
+            &data.join("snap"),
+            required,
+            fault.wrap(&world, Box::new(Fdatasync)),
+        )?;
+        let (log, closed) = LogStore::open(
+            &world,
+            &data.join("raft"),
+            required,
+            fault.wrap(&world, barrier()),
+            limits,
+        )?;
         snapshots.check_log(&log)?;
         if !required {
             owner.claim(&*world.disk, &data).map_err(unusable)?;
@@ -152,7 +166,8 @@ async fn start_consensus(
     let lease_clock = Arc::new(LeaseClock::default());
     let durable = Some(log.durable());
     let events = Feed::of_events(config.watch_history, config.budget.history());
-    let (machine, view) = StateMachine::new(snapshots.clone(), durable, events, lease_clock.clone());
+    let (machine, view) =
+        StateMachine::new(snapshots.clone(), durable, events, lease_clock.clone());
 
     let starting = Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine);
     let raft = starting.await.map_err(|error| match error {
@@ -172,9 +187,16 @@ fn build_registry(
     leader_status: watch::Receiver<LeaderStatus>,
 ) -> RaftRegistry {
     let Consensus { raft, log, view, lease_clock, contacts, .. } = consensus;
-    let leadership = Arc::new(Leadership::new(config.node, &raft, view.clone(), contacts.clone(), config.timing));
+    let leadership = Arc::new(Leadership::new(
+        config.node,
+        &raft,
+        view.clone(),
+        contacts.clone(),
+        config.timing,
+    ));
     let addresses = leadership.clone();
-    let forwarder = Forwarder::new(links.clone(), contacts.clone(), move |node| addresses.address(node));
+    let forwarder =
+        Forwarder::new(links.clone(), contacts.clone(), move |node| addresses.address(node));
     let reads = Arc::new(Reads::new(ReadContext {
         raft: raft.clone(),
         leadership: leadership.clone(),

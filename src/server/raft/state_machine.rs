@@ -88,7 +88,12 @@ impl StateView {
 
     /// Returns once this index is applied. Fails when the node stops.
     pub async fn wait_for(&self, index: u64) -> Result<(), FailureReason> {
-        self.next.clone().wait_for(|next| *next > index).await.map(drop).map_err(|_| FailureReason::stopping())
+        self.next
+            .clone()
+            .wait_for(|next| *next > index)
+            .await
+            .map(drop)
+            .map_err(|_| FailureReason::stopping())
     }
 
     /// Asks for a snapshot at the next opportunity, even if the last one is being sent. Counts for
@@ -104,7 +109,10 @@ impl StateView {
     }
 
     /// Returns once the condition holds. Fails when the node stops.
-    pub async fn wait_until(&self, condition: impl Fn(&PublishedState) -> bool) -> Result<(), FailureReason> {
+    pub async fn wait_until(
+        &self,
+        condition: impl Fn(&PublishedState) -> bool,
+    ) -> Result<(), FailureReason> {
         let waited = self.next.clone().wait_for(|_| condition(&self.now())).await.map(drop);
         waited.map_err(|_| FailureReason::stopping())
     }
@@ -209,7 +217,11 @@ impl StateMachine {
     }
 
     /// Applies an entry to the table. Returns the results of its commands.
-    fn apply_entry(&mut self, entry: &LogEntry, events: &mut Events) -> Result<Vec<CommandResult>, String> {
+    fn apply_entry(
+        &mut self,
+        entry: &LogEntry,
+        events: &mut Events,
+    ) -> Result<Vec<CommandResult>, String> {
         let results = match &entry.payload {
             EntryPayload::Normal(proposal) => self.table.apply_step(&proposal.decode()?, events),
             EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
@@ -270,7 +282,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Raft itself never insists, not even when it is asked for a snapshot.
         let wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
         // A request may arrive just after the snapshot that it asks for, and openraft passes it on.
-        let exists = self.snapshots.current().is_some_and(|current| current.meta.last_log_id == self.applied);
+        let exists = self
+            .snapshots
+            .current()
+            .is_some_and(|current| current.meta.last_log_id == self.applied);
         if !force && (exists || (is_being_sent && !wanted)) {
             return None;
         }
@@ -285,18 +300,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let roster = self.roster.borrow().clone();
-        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: roster.membership.clone() };
-        let content = SnapshotContent { table: self.table.clone(), removed: roster.removed.clone() };
+        let meta =
+            SnapshotMeta { last_log_id: self.applied, last_membership: roster.membership.clone() };
+        let content =
+            SnapshotContent { table: self.table.clone(), removed: roster.removed.clone() };
         SnapshotBuilder { content, meta, store: self.snapshots.clone(), permit: None }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
         let keep = meta.clone();
         let SnapshotContent { table, removed } =
             self.snapshots.on_disk(move |store| store.install(&keep, &snapshot)).await?;
         self.table = table;
         self.applied = meta.last_log_id;
-        self.roster.send_replace(Arc::new(Roster { membership: meta.last_membership.clone(), removed }));
+        self.roster
+            .send_replace(Arc::new(Roster { membership: meta.last_membership.clone(), removed }));
         self.publish();
         // No event has the changes in between: watches begin anew.
         self.events.restart(self.table.revision() + 1);

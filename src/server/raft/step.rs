@@ -62,9 +62,9 @@ impl Step {
     /// Returns the commands of clients in this step.
     pub fn commands(&self) -> &[Command] {
         match self {
-            Step::Command(command) | Step::CommandBy { command, .. } | Step::CommandOfNextVersion(_, command) => {
-                std::slice::from_ref(command)
-            }
+            Step::Command(command)
+            | Step::CommandBy { command, .. }
+            | Step::CommandOfNextVersion(_, command) => std::slice::from_ref(command),
             Step::Batch(commands) | Step::BatchBy { commands, .. } => commands,
             Step::Revoke { .. } | Step::Expire { .. } | Step::Release { .. } => &[],
         }

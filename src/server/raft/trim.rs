@@ -194,7 +194,8 @@ impl Trimmer {
         let bytes = self.log.bytes_from(covered).unwrap_or(0);
         // The last piece may be nearly empty.
         let snapshot_bytes = self.snapshots.size().saturating_sub(PIECE_LEN_MAX as u64);
-        let is_long = applied.saturating_sub(covered) >= self.snapshot_every || bytes >= UNCOVERED_BYTES;
+        let is_long =
+            applied.saturating_sub(covered) >= self.snapshot_every || bytes >= UNCOVERED_BYTES;
         is_long && is_worth_it(bytes, snapshot_bytes)
     }
 }
@@ -212,9 +213,18 @@ mod tests {
     #[test]
     fn snapshots_write_a_small_multiple_of_the_logs_bytes_at_any_table_size() {
         for snapshot_bytes in [0, 1 << 20, 1 << 30, 1 << 40] {
-            let log_bytes = (0..64).map(|bits| 1 << bits).find(|log| is_worth_it(*log, snapshot_bytes)).unwrap();
-            assert!(snapshot_bytes <= SNAPSHOT_SHARE * log_bytes, "{snapshot_bytes} after {log_bytes}");
-            assert!(log_bytes <= 1 + snapshot_bytes, "a restart applies {log_bytes} beside {snapshot_bytes}");
+            let log_bytes = (0..64)
+                .map(|bits| 1 << bits)
+                .find(|log| is_worth_it(*log, snapshot_bytes))
+                .unwrap();
+            assert!(
+                snapshot_bytes <= SNAPSHOT_SHARE * log_bytes,
+                "{snapshot_bytes} after {log_bytes}"
+            );
+            assert!(
+                log_bytes <= 1 + snapshot_bytes,
+                "a restart applies {log_bytes} beside {snapshot_bytes}"
+            );
         }
     }
 }

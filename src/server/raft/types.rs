@@ -60,7 +60,8 @@ impl Proposal {
     pub fn encode(step: &Step) -> Option<Self> {
         let mut bytes = Vec::with_capacity(STEP_LEN_USUAL);
         bytes.push(STEP_VERSION);
-        let bytes = postcard::to_extend(step, bytes).expect("a step has nothing that cannot be encoded");
+        let bytes =
+            postcard::to_extend(step, bytes).expect("a step has nothing that cannot be encoded");
         (bytes.len() <= STEP_LEN_MAX).then(|| Self(bytes.into()))
     }
 
@@ -71,7 +72,11 @@ impl Proposal {
 
     /// Returns the cluster version from which on this step may enter the log.
     pub fn version(&self) -> u16 {
-        if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) { NextVersion::NUMBER } else { 1 }
+        if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) {
+            NextVersion::NUMBER
+        } else {
+            1
+        }
     }
 
     /// Returns the number of commands if this is a batch, without decoding them.
@@ -79,7 +84,9 @@ impl Proposal {
         let (kind, content) = self.0.get(1..)?.split_first()?;
         match *kind {
             BATCH => postcard::take_from_bytes(content).ok().map(|(len, _)| len),
-            BATCH_BY => postcard::take_from_bytes::<(&str, usize)>(content).ok().map(|((_, len), _)| len),
+            BATCH_BY => {
+                postcard::take_from_bytes::<(&str, usize)>(content).ok().map(|((_, len), _)| len)
+            }
             _ => None,
         }
     }
@@ -159,9 +166,17 @@ impl Proposal {
         if commands.len() > BATCH_LEN_MAX {
             return Err("the batch has too many commands".to_owned());
         }
-        let endless =
-            |command: &Command| matches!(command.action, Action::CreateLease { ttl_ms, .. } if ttl_ms > TTL_MS_MAX);
-        if commands.iter().any(endless) { Err("the lease would live too long".to_owned()) } else { Ok(()) }
+        let endless = |command: &Command| {
+            matches!(
+                command.action,
+                Action::CreateLease { ttl_ms, .. } if ttl_ms > TTL_MS_MAX
+            )
+        };
+        if commands.iter().any(endless) {
+            Err("the lease would live too long".to_owned())
+        } else {
+            Ok(())
+        }
     }
 
     /// Decodes the step of a log entry, which was checked before it was proposed. Fails for other
@@ -173,12 +188,11 @@ impl Proposal {
     /// Decodes the step, and returns the bytes after it.
     fn read(&self) -> Result<(Step, &[u8]), String> {
         match self.0.split_first() {
-            Some((&STEP_VERSION, rest)) => {
-                postcard::take_from_bytes(rest).map_err(|e| format!("a log entry holds no step: {e}"))
-            }
-            Some((version, _)) => {
-                Err(format!("a log entry is of version {version}; this program reads {STEP_VERSION}"))
-            }
+            Some((&STEP_VERSION, rest)) => postcard::take_from_bytes(rest)
+                .map_err(|e| format!("a log entry holds no step: {e}")),
+            Some((version, _)) => Err(format!(
+                "a log entry is of version {version}; this program reads {STEP_VERSION}"
+            )),
             None => Err("a log entry is empty".to_owned()),
         }
     }
@@ -253,8 +267,12 @@ impl Roster {
     /// Returns an id that was never used: the number at the end of the name if it can, so that
     /// `db-4` is node 4.
     pub fn unused_id(&self, name: &str) -> NodeId {
-        let used = self.members().into_keys().chain(self.removed.iter().copied()).collect::<BTreeSet<_>>();
-        let number = name.rsplit(|c: char| !c.is_ascii_digit()).next().and_then(|digits| digits.parse().ok());
+        let used =
+            self.members().into_keys().chain(self.removed.iter().copied()).collect::<BTreeSet<_>>();
+        let number = name
+            .rsplit(|c: char| !c.is_ascii_digit())
+            .next()
+            .and_then(|digits| digits.parse().ok());
         let number = number.filter(|number| (1..1_000).contains(number) && !used.contains(number));
         number.unwrap_or_else(|| used.last().map_or(1, |last| last.saturating_add(1)))
     }
@@ -271,7 +289,8 @@ impl Roster {
     /// Returns whether a node has joined: as a learner that stays one, or else with a vote that
     /// counts without the configuration before.
     pub fn has_joined(&self, node: NodeId) -> bool {
-        let stays_learner = self.membership.membership().get_node(&node).is_some_and(|member| member.stays_learner);
+        let stays_learner =
+            self.membership.membership().get_node(&node).is_some_and(|member| member.stays_learner);
         stays_learner || (self.voters().contains(&node) && !self.is_joint())
     }
 
@@ -290,16 +309,28 @@ mod tests {
     #[test]
     fn single_commands_are_joined_to_the_step_that_they_make_together() {
         let command = |at| {
-            let action = Action::Leave { group: "g".parse().unwrap(), member: "m".parse().unwrap(), token: None };
+            let action = Action::Leave {
+                group: "g".parse().unwrap(),
+                member: "m".parse().unwrap(),
+                token: None,
+            };
             Command { action, node: 1, at: UnixMillis(at) }
         };
         let single = |at| Step::Command(command(at));
         let by = |by: &str, at| Step::CommandBy { by: by.parse().unwrap(), command: command(at) };
         let steps = [
             (0..300).map(single).collect::<Vec<_>>(),
-            vec![Step::Batch(vec![command(1)]), single(2), by("a", 3), by("a", 4), by("b", 5), by("b", 6)],
+            vec![
+                Step::Batch(vec![command(1)]),
+                single(2),
+                by("a", 3),
+                by("a", 4),
+                by("b", 5),
+                by("b", 6),
+            ],
         ];
-        let proposals = steps.concat().iter().map(|step| Proposal::encode(step).unwrap()).collect::<Vec<_>>();
+        let proposals =
+            steps.concat().iter().map(|step| Proposal::encode(step).unwrap()).collect::<Vec<_>>();
         let joined = Proposal::join(&proposals);
         let batch_by = |by: &str, commands| Step::BatchBy { by: by.parse().unwrap(), commands };
         let expected = [
@@ -320,22 +351,32 @@ mod tests {
         assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_forwarded().is_err()));
         let lease = |ttl_ms| {
             let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
-            Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
+            Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }))
+                .unwrap()
         };
         assert_eq!(lease(TTL_MS_MAX).check_forwarded(), Ok(()));
         assert!(lease(u64::MAX).check_forwarded().is_err());
         // The first bytes are valid, but nothing follows.
         for bytes in [&[][..], &[STEP_VERSION], &[STEP_VERSION, 0], &[STEP_VERSION, 1, 9]] {
-            assert!(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_forwarded().is_err(), "{bytes:?}");
+            assert!(
+                Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_forwarded().is_err(),
+                "{bytes:?}"
+            );
         }
         let longer = [lease(1).bytes(), &b"x"[..]].concat();
         assert!(Proposal::from_bytes(longer.into()).check_forwarded().is_err());
     }
 
     fn membership(at: u64, voters: &[&[NodeId]], nodes: &[NodeId]) -> StoredMembership {
-        let nodes = nodes.iter().map(|id| (*id, ClusterMember::new(format!("h:{id}")))).collect::<BTreeMap<_, _>>();
+        let nodes = nodes
+            .iter()
+            .map(|id| (*id, ClusterMember::new(format!("h:{id}"))))
+            .collect::<BTreeMap<_, _>>();
         let voters = voters.iter().map(|voters| voters.iter().copied().collect()).collect();
-        StoredMembership::new(Some(LogId::new_term_index(1, at)), RaftMembership::new(voters, nodes).unwrap())
+        StoredMembership::new(
+            Some(LogId::new_term_index(1, at)),
+            RaftMembership::new(voters, nodes).unwrap(),
+        )
     }
 
     #[test]

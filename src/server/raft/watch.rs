@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Answer, ChangeSet, Entry, Filter, Group, Holder, Name, Page, Position, Query, Revision, WatchEvent, WatchMessage,
+    Answer, ChangeSet, Entry, Filter, Group, Holder, Name, Page, Position, Query, Revision,
+    WatchEvent, WatchMessage,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -185,7 +186,10 @@ impl RaftWatch {
                     return WatchStep::Send(self.overflow());
                 }
                 if let Some(page) = pages.next_page() {
-                    return WatchStep::Send(WatchMessage { event: WatchEvent::State(page), position: None });
+                    return WatchStep::Send(WatchMessage {
+                        event: WatchEvent::State(page),
+                        position: None,
+                    });
                 }
                 self.stage = Stage::Changes;
                 self.progress_at = Instant::now() + self.progress_period;
@@ -195,7 +199,10 @@ impl RaftWatch {
         }
         match self.leader_status.take_change() {
             Some(StatusChange::Stalled) => {
-                return WatchStep::Send(WatchMessage { event: WatchEvent::Stalled, position: None });
+                return WatchStep::Send(WatchMessage {
+                    event: WatchEvent::Stalled,
+                    position: None,
+                });
             }
             // Reported at once, before the period is over.
             Some(StatusChange::Recovered) => return WatchStep::Send(self.progress()),
@@ -222,7 +229,11 @@ impl RaftWatch {
     /// Returns the next event that passes the filter.
     fn next_wanted(&mut self) -> Option<WatchItem> {
         while let Some(event) = self.taken.pop_front() {
-            debug_assert_eq!(event.content.revision, self.position().revision, "events are numbered by revision");
+            debug_assert_eq!(
+                event.content.revision,
+                self.position().revision,
+                "events are numbered by revision"
+            );
             if let Some(wanted) = self.reader.select(&event, || self.position()) {
                 return Some(wanted);
             }
@@ -294,7 +305,9 @@ impl StatePages {
         let all = filter.is_everything();
         let prefixes = if all { &everything[..] } else { &filter.name_prefixes };
         for (text, name) in disjoint(prefixes, &filter.names, Name::as_str) {
-            rest.push_back(name.map_or_else(|| Span::Names(page(text, None)), |name| Span::Name(name.clone())));
+            rest.push_back(
+                name.map_or_else(|| Span::Names(page(text, None)), |name| Span::Name(name.clone())),
+            );
         }
         let prefixes = if all { &everything[..] } else { &filter.group_prefixes };
         for (text, group) in disjoint(prefixes, &filter.groups, Group::as_str) {
@@ -340,7 +353,9 @@ impl StatePages {
             }
             Span::Groups(mut page) => {
                 page.limit = GROUPS_LEN_MAX;
-                let Answer::Groups { groups, next } = self.table.query(&Query::Groups { page: page.clone() }) else {
+                let Answer::Groups { groups, next } =
+                    self.table.query(&Query::Groups { page: page.clone() })
+                else {
                     unreachable!("groups are asked for");
                 };
                 if next.is_some() {
@@ -408,7 +423,11 @@ fn page(prefix: &str, after: Option<String>) -> Page {
 
 /// Returns prefixes (without a key) and keys in byte order. Leaves out those that another prefix
 /// covers, so that nothing is sent twice.
-fn disjoint<'a, K>(prefixes: &'a [String], keys: &'a [K], text: fn(&K) -> &str) -> Vec<(&'a str, Option<&'a K>)> {
+fn disjoint<'a, K>(
+    prefixes: &'a [String],
+    keys: &'a [K],
+    text: fn(&K) -> &str,
+) -> Vec<(&'a str, Option<&'a K>)> {
     let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), None));
     let mut all = prefixes.chain(keys.iter().map(|key| (text(key), Some(key)))).collect::<Vec<_>>();
     // A prefix comes before the keys that begin with it, and before the equal key.
@@ -437,7 +456,9 @@ mod tests {
     fn table() -> Table {
         let mut table = Table::default();
         let meta = Meta::empty;
-        let mut apply = |action| table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+        let mut apply = |action| {
+            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default())
+        };
         for at in 0..250 {
             let name = format!("n{at:03}").parse().unwrap();
             let owner = "o".parse().unwrap();
@@ -465,13 +486,21 @@ mod tests {
         assert_eq!(all.len(), 500);
         let mut expected = table_holders();
         expected.sort();
-        assert_eq!(all, expected.into_iter().map(|holder| format!("{holder:?}")).collect::<Vec<_>>());
+        assert_eq!(
+            all,
+            expected.into_iter().map(|holder| format!("{holder:?}")).collect::<Vec<_>>()
+        );
     }
 
     fn table_holders() -> Vec<Holder> {
-        let name = |at: usize| Holder::Owner(format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
-        let member =
-            |at: usize| Holder::Member(format!("g{:03}", at / 2).parse().unwrap(), format!("m{at}").parse().unwrap());
+        let name =
+            |at: usize| Holder::Owner(format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
+        let member = |at: usize| {
+            Holder::Member(
+                format!("g{:03}", at / 2).parse().unwrap(),
+                format!("m{at}").parse().unwrap(),
+            )
+        };
         (0..250).map(name).chain((0..250).map(member)).collect()
     }
 

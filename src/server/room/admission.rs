@@ -48,7 +48,11 @@ impl TableLimits {
         // limit falls. That must not cost the reserve.
         let unleased = (usage.unleased() + unleased_growth).min(self.unreserved());
         let leased = usage.leases.bytes() + growth - unleased_growth;
-        Some(self.shared.checked_sub(unleased + leased)?.min(self.ceiling.checked_sub(usage.bytes + growth)?))
+        Some(
+            self.shared
+                .checked_sub(unleased + leased)?
+                .min(self.ceiling.checked_sub(usage.bytes + growth)?),
+        )
     }
 }
 
@@ -82,7 +86,10 @@ impl TableAdmission {
         let mut state = self.state();
         state.has_one_tenant = tenants <= 1;
         if state.baseline.is_empty() || limits.free(usage, 0, 0) >= Some(limits.reserve()) {
-            let leased = usage.leases.iter().map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
+            let leased = usage
+                .leases
+                .iter()
+                .map(|(name, used)| (TableAccount::Leases(name.clone()), used.bytes));
             state.baseline = leased.chain([(TableAccount::Unleased, usage.unleased())]).collect();
         }
         for (account, baseline) in &mut state.baseline {
@@ -115,9 +122,16 @@ impl TableAdmission {
 }
 
 impl AdmissionState {
-    fn may_grow(&self, account: &TableAccount, growth: &Growth, usage: &TableUsage, limits: TableLimits) -> bool {
+    fn may_grow(
+        &self,
+        account: &TableAccount,
+        growth: &Growth,
+        usage: &TableUsage,
+        limits: TableLimits,
+    ) -> bool {
         let total_growth = self.pending.total() + growth.total();
-        let growth_of = |account: &TableAccount| self.pending.of_account(account) + growth.of_account(account);
+        let growth_of =
+            |account: &TableAccount| self.pending.of_account(account) + growth.of_account(account);
         let free = limits.free(usage, total_growth, growth_of(&TableAccount::Unleased));
 
         let held = usage.of(account) + growth_of(account);
@@ -127,7 +141,9 @@ impl AdmissionState {
             taken_from_reserve <= free
         });
         match account {
-            TableAccount::Unleased => leaves_enough && held - growth.of_account(account) < limits.unreserved(),
+            TableAccount::Unleased => {
+                leaves_enough && held - growth.of_account(account) < limits.unreserved()
+            }
             TableAccount::Leases(_) if gained <= limits.shared / GUARANTEED_PARTS => {
                 usage.bytes + total_growth <= limits.ceiling
             }
@@ -164,14 +180,22 @@ mod tests {
 
     impl Sizes {
         fn reserve(&self, name: &str, bytes: usize) -> Option<Reservation> {
-            let account = name.parse().map_or(TableAccount::Unleased, |name| TableAccount::Leases(Some(name)));
-            self.admission.reserve(Growth([(account, bytes)].into()), LIMITS, || self.usage.clone()).ok()
+            let account = name
+                .parse()
+                .map_or(TableAccount::Unleased, |name| TableAccount::Leases(Some(name)));
+            self.admission
+                .reserve(Growth([(account, bytes)].into()), LIMITS, || self.usage.clone())
+                .ok()
         }
 
         fn add(&mut self, name: &str, bytes: usize) {
             self.usage.bytes += bytes;
             if let Ok(name) = name.parse() {
-                self.usage.leases.replace(&Some(name), LeaseUsage::default(), LeaseUsage { leases: 1, bytes });
+                self.usage.leases.replace(
+                    &Some(name),
+                    LeaseUsage::default(),
+                    LeaseUsage { leases: 1, bytes },
+                );
             }
         }
 
@@ -191,7 +215,10 @@ mod tests {
     #[test]
     fn each_tenant_that_leaks_leaves_half_of_the_reserve() {
         let mut table = Sizes::default();
-        assert_eq!([UNLEASED, "a", "b", "c", "a"].map(|name| table.leak(name, 3)), [800, 100, 50, 25, 0]);
+        assert_eq!(
+            [UNLEASED, "a", "b", "c", "a"].map(|name| table.leak(name, 3)),
+            [800, 100, 50, 25, 0]
+        );
         let mut table = Sizes::default();
         assert_eq!(["a", UNLEASED, "b"].map(|name| table.leak(name, 2)), [900, 50, 25]);
     }
@@ -232,7 +259,9 @@ mod tests {
     fn commands_that_are_under_way_count() {
         let table = Sizes::default();
         let first = table.reserve("a", 900);
-        assert!(first.is_some() && table.reserve("a", 1).is_none() && table.reserve("b", 50).is_some());
+        assert!(
+            first.is_some() && table.reserve("a", 1).is_none() && table.reserve("b", 50).is_some()
+        );
         drop(first);
         assert!(table.reserve("a", 900).is_some());
     }

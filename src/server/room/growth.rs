@@ -20,17 +20,32 @@ impl Growth {
         let mut growth = Self::default();
         for action in actions {
             let (account, bytes) = match action {
-                Action::Register { name, owner, meta, lease, .. } => {
-                    entry_growth(&Holder::Owner(name.clone(), owner.clone()), meta, lease.as_ref(), by, table)
+                Action::Register { name, owner, meta, lease, .. } => entry_growth(
+                    &Holder::Owner(name.clone(), owner.clone()),
+                    meta,
+                    lease.as_ref(),
+                    by,
+                    table,
+                ),
+                Action::Join { group, member, meta, lease } => entry_growth(
+                    &Holder::Member(group.clone(), member.clone()),
+                    meta,
+                    lease.as_ref(),
+                    by,
+                    table,
+                ),
+                Action::CreateLease { lease: Some(lease), .. }
+                    if table.credential_of(lease).is_some() =>
+                {
+                    continue;
                 }
-                Action::Join { group, member, meta, lease } => {
-                    entry_growth(&Holder::Member(group.clone(), member.clone()), meta, lease.as_ref(), by, table)
+                Action::CreateLease { lease, credential, .. } => (
+                    TableAccount::Leases(credential.clone()),
+                    T::lease_bytes(lease.as_ref(), credential.as_ref()),
+                ),
+                Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => {
+                    continue;
                 }
-                Action::CreateLease { lease: Some(lease), .. } if table.credential_of(lease).is_some() => continue,
-                Action::CreateLease { lease, credential, .. } => {
-                    (TableAccount::Leases(credential.clone()), T::lease_bytes(lease.as_ref(), credential.as_ref()))
-                }
-                Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => continue,
             };
             if bytes > 0 {
                 *growth.0.entry(account).or_default() += bytes;
@@ -64,9 +79,12 @@ fn entry_growth<T: SizedTable>(
     let bytes = T::entry_bytes(holder, meta, lease);
     // An entry that moves to another account is new there. Otherwise a tenant could pass on its
     // entries to the account without leases, and take its own part again and again.
-    let replaced = table.replaced_entry(holder).filter(|old| account_of(old.lease.as_ref(), None) == account);
+    let replaced =
+        table.replaced_entry(holder).filter(|old| account_of(old.lease.as_ref(), None) == account);
     let growth = match replaced {
-        Some(old) => bytes.saturating_sub(T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref())),
+        Some(old) => {
+            bytes.saturating_sub(T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref()))
+        }
         None => bytes + table.new_group_bytes(holder),
     };
     (account, growth)

@@ -5,7 +5,8 @@
 //! lease that nobody keeps alive expires. The outcome of the request is that of the entry alone.
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query, Refusal, Reply,
+    Action, Answer, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query, Refusal,
+    Reply,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -34,21 +35,24 @@ impl Service {
 
         // A peer that acknowledges the entry also has the lease, which this node created earlier.
         let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
-        let lease = match self.execute(caller, mode, create, WriteOptions { acks: 1, ..options }).await? {
-            Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
-            // Two callers that share a lease could both be granted the name.
-            Ok(_) => {
-                let why = "the generated lease id is in use; send the request again".to_owned();
-                return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(why))));
-            }
-            // Even if the lease may exist, the entry has certainly not been written.
-            Err(failure) => return Ok(Err(CommandFailure::NotApplied(failure.into()))),
-        };
+        let lease =
+            match self.execute(caller, mode, create, WriteOptions { acks: 1, ..options }).await? {
+                Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
+                // Two callers that share a lease could both be granted the name.
+                Ok(_) => {
+                    let why = "the generated lease id is in use; send the request again".to_owned();
+                    return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(why))));
+                }
+                // Even if the lease may exist, the entry has certainly not been written.
+                Err(failure) => return Ok(Err(CommandFailure::NotApplied(failure.into()))),
+            };
         if Instant::now() >= options.deadline {
             return Ok(Err(TOO_LATE));
         }
 
-        let (Action::Register { lease: bound, .. } | Action::Join { lease: bound, .. }) = &mut action else {
+        let (Action::Register { lease: bound, .. } | Action::Join { lease: bound, .. }) =
+            &mut action
+        else {
             unreachable!("only names and memberships are bound to leases");
         };
         *bound = Some(lease.clone());
@@ -56,7 +60,9 @@ impl Service {
         match result.as_ref().map(|reply| &reply.value) {
             Ok(Outcome::Granted { .. } | Outcome::Held { .. }) => {}
             // The second step took longer than the ttl. A new request can succeed.
-            Ok(Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown)) => return Ok(Err(TOO_LATE)),
+            Ok(Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown)) => {
+                return Ok(Err(TOO_LATE));
+            }
             // After an unknown outcome, this also frees a name that nobody knows they hold.
             Ok(_) | Err(_) => self.discard_lease(mode, lease, options.deadline).await,
         }
@@ -72,7 +78,12 @@ impl Service {
         action: &Action,
         options: WriteOptions,
     ) -> Result<Option<CommandResult<Outcome>>, Forbidden> {
-        let Action::Register { name, condition: condition @ (Condition::Free | Condition::Absent), .. } = action else {
+        let Action::Register {
+            name,
+            condition: condition @ (Condition::Free | Condition::Absent),
+            ..
+        } = action
+        else {
             return Ok(None);
         };
         let read = QueryOptions {
@@ -98,6 +109,10 @@ impl Service {
     /// The audit log is bypassed, because it would report that an admin had revoked a lease.
     async fn discard_lease(&self, mode: Mode, lease: LeaseId, deadline: Instant) {
         let revoke = Action::RevokeLease { lease, by: None };
-        let _ = timeout_at(deadline, self.registry(mode).execute(revoke, &CommandOptions::new(deadline))).await;
+        let _ = timeout_at(
+            deadline,
+            self.registry(mode).execute(revoke, &CommandOptions::new(deadline)),
+        )
+        .await;
     }
 }

@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_api::{Action, Condition, CredentialName, DeletePrefixBody, EndTime, Mode, Outcome, PrefixTarget};
+use quorate_api::{
+    Action, Condition, CredentialName, DeletePrefixBody, EndTime, Mode, Outcome, PrefixTarget,
+};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::Level;
@@ -37,17 +39,34 @@ pub struct AuditedCall<'a> {
 impl<'a> AuditedCall<'a> {
     /// Begins a call that only admins may make.
     pub fn of_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
-        Self { caller, call, target: target.to_string(), is_notable: true, result: "unknown".to_owned() }
+        Self {
+            caller,
+            call,
+            target: target.to_string(),
+            is_notable: true,
+            result: "unknown".to_owned(),
+        }
     }
 
     /// Begins the deletion of `count` entries under a prefix.
-    pub fn of_deletion(caller: &'a Principal, mode: Mode, request: &DeletePrefixBody, count: usize) -> Self {
+    pub fn of_deletion(
+        caller: &'a Principal,
+        mode: Mode,
+        request: &DeletePrefixBody,
+        count: usize,
+    ) -> Self {
         let entries = match request.target {
             PrefixTarget::Names => "names",
             PrefixTarget::Members => "members of groups",
         };
         let target = format!("{count} {mode} {entries} with prefix {}", request.prefix);
-        Self { caller, call: "delete prefix", target, is_notable: true, result: "unknown".to_owned() }
+        Self {
+            caller,
+            call: "delete prefix",
+            target,
+            is_notable: true,
+            result: "unknown".to_owned(),
+        }
     }
 
     /// Ends a deletion with the number of entries that it has deleted.
@@ -62,7 +81,9 @@ impl<'a> AuditedCall<'a> {
     /// Begins a command. Returns none if it would not be logged.
     pub fn of_command(caller: &'a Principal, mode: Mode, action: &Action) -> Option<Self> {
         let (call, is_notable) = match action {
-            Action::Register { condition: Condition::Takeover | Condition::Present, .. } => ("takeover", true),
+            Action::Register { condition: Condition::Takeover | Condition::Present, .. } => {
+                ("takeover", true)
+            }
             Action::Register { .. } => ("register", false),
             // Without a token, these end the entry of whoever has it.
             Action::Unregister { token, .. } => ("unregister", token.is_none()),
@@ -76,7 +97,9 @@ impl<'a> AuditedCall<'a> {
             return None;
         }
         let target = match action {
-            Action::Register { name, .. } | Action::Unregister { name, .. } => format!("{mode} name {name}"),
+            Action::Register { name, .. } | Action::Unregister { name, .. } => {
+                format!("{mode} name {name}")
+            }
             Action::Join { group, member, .. } | Action::Leave { group, member, .. } => {
                 format!("{mode} group {group}, member {member}")
             }
@@ -96,7 +119,8 @@ impl<'a> AuditedCall<'a> {
         // Commands that have changed nothing would be a cheap way to flood the log.
         self.is_notable &= !matches!(
             result,
-            Ok(Outcome::Refused(_) | Outcome::Ended(EndTime::Before)) | Err(CommandFailure::NotApplied(_))
+            Ok(Outcome::Refused(_) | Outcome::Ended(EndTime::Before))
+                | Err(CommandFailure::NotApplied(_))
         );
         self.end(match result {
             Ok(Outcome::Refused(_)) => "refused",
@@ -150,7 +174,10 @@ struct RefusedCaller {
 
 impl RefusedCallers {
     pub fn add(&self, caller: &Principal) {
-        let caller = RefusedCaller { address: caller.address(), credential: caller.name().map(String::from) };
+        let caller = RefusedCaller {
+            address: caller.address(),
+            credential: caller.name().map(String::from),
+        };
         let mut counts = self.counts.lock().expect("no panic while held");
         let has_room = counts.len() < CALLERS_MAX || counts.contains_key(&caller);
         *counts.entry(if has_room { caller } else { RefusedCaller::default() }).or_default() += 1;
@@ -175,7 +202,13 @@ impl RefusedCallers {
                 (_, None) => "refused calls without a valid token",
                 (_, Some(_)) => "refused calls that the credential does not allow",
             };
-            tracing::warn!(target: AUDIT, credential, address = address.map(tracing::field::display), calls, "{why}");
+            tracing::warn!(
+                target: AUDIT,
+                credential,
+                address = address.map(tracing::field::display),
+                calls,
+                "{why}"
+            );
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Answer, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, Recipient, Refusal, Reply, Revision,
-    WatchRequest,
+    Action, Answer, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, Recipient, Refusal,
+    Reply, Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -13,7 +13,9 @@ use super::principal::{Forbidden, Principal};
 use super::visibility::{self, VisibleWatch};
 use super::{Service, by_deadline};
 use crate::messages::InboxReader;
-use crate::registry::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure};
+use crate::registry::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure,
+};
 
 /// A command without an answer may have been applied.
 const NO_ANSWER: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
@@ -48,7 +50,8 @@ impl Service {
         authorize(caller, &mut action)?;
         let options = options.on_behalf_of(caller)?;
         let audited = AuditedCall::of_command(caller, mode, &action);
-        let result = by_deadline(options.deadline, NO_ANSWER, self.registry(mode).execute(action, &options));
+        let result =
+            by_deadline(options.deadline, NO_ANSWER, self.registry(mode).execute(action, &options));
         let result = self.meter().commands.of(mode).time(result).await;
         if let Some(audited) = audited {
             audited.end_command(result.as_ref().map(|reply| &reply.value));
@@ -68,7 +71,8 @@ impl Service {
         let options = options.on_behalf_of(caller)?;
         let audit = |(at, action)| Some((at, AuditedCall::of_command(caller, mode, action)?));
         let audited = actions.iter().enumerate().filter_map(audit).collect::<Vec<_>>();
-        let result = by_deadline(options.deadline, NO_ANSWER, self.registry(mode).batch(actions, &options));
+        let result =
+            by_deadline(options.deadline, NO_ANSWER, self.registry(mode).batch(actions, &options));
         let result = self.meter().commands.of(mode).time(result).await;
         for (at, audited) in audited {
             if let Some(outcome) = result.as_ref().map(|reply| reply.value.get(at)).transpose() {
@@ -89,7 +93,8 @@ impl Service {
     ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Refusal>>>, Forbidden> {
         let options = options.on_behalf_of(caller)?;
         let keep = KeepAlive { by: options.by.clone(), ..keep };
-        Ok(by_deadline(options.deadline, NO_ANSWER, self.registry(mode).keep_alive(keep, &options)).await)
+        Ok(by_deadline(options.deadline, NO_ANSWER, self.registry(mode).keep_alive(keep, &options))
+            .await)
     }
 
     /// Answers a query with what the caller may see.
@@ -138,24 +143,43 @@ impl Service {
         deadline: Instant,
     ) -> Result<CommandResult<Option<u64>>, Forbidden> {
         caller.check_write(to.key())?;
-        Ok(by_deadline(deadline, NO_ANSWER, self.backends.messages.send(mode, to, text, deadline)).await)
+        Ok(by_deadline(deadline, NO_ANSWER, self.backends.messages.send(mode, to, text, deadline))
+            .await)
     }
 
     /// Opens an inbox of any owner. Owners have no permissions; names and groups do.
-    pub fn open_inbox(&self, caller: &Principal, mode: Mode, owner: &Owner) -> Result<InboxReader, Forbidden> {
+    pub fn open_inbox(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        owner: &Owner,
+    ) -> Result<InboxReader, Forbidden> {
         caller.check_writer("an inbox")?;
         let caller = caller.clone();
-        Ok(self.backends.messages.open(mode, owner.as_str()).only(move |to| caller.may_read(to.key())))
+        Ok(self
+            .backends
+            .messages
+            .open(mode, owner.as_str())
+            .only(move |to| caller.may_read(to.key())))
     }
 
     /// Returns whether a registry may have issued a revision. If not, nobody should wait for it.
-    pub fn may_have_issued(&self, caller: &Principal, mode: Mode, revision: &Revision) -> Result<bool, Forbidden> {
+    pub fn may_have_issued(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        revision: &Revision,
+    ) -> Result<bool, Forbidden> {
         caller.check_known()?;
         Ok(self.registry(mode).may_have_issued(revision))
     }
 
     /// Returns how many nodes a quorum read can ask, if the registry knows that.
-    pub fn read_nodes_max(&self, caller: &Principal, mode: Mode) -> Result<Option<usize>, Forbidden> {
+    pub fn read_nodes_max(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+    ) -> Result<Option<usize>, Forbidden> {
         caller.check_known()?;
         Ok(self.registry(mode).read_nodes_max())
     }
@@ -164,7 +188,10 @@ impl Service {
     /// credential, and the result says nothing about any entry.
     pub async fn ready(&self, mode: Option<Mode>, deadline: Instant) -> Result<(), FailureReason> {
         let serves = async {
-            for mode in [Mode::Ap, Mode::Cp].into_iter().filter(|each| mode.is_none_or(|wanted| wanted == *each)) {
+            for mode in [Mode::Ap, Mode::Cp]
+                .into_iter()
+                .filter(|each| mode.is_none_or(|wanted| wanted == *each))
+            {
                 self.registry(mode).ready(deadline).await?;
             }
             Ok(())
@@ -179,7 +206,10 @@ fn authorize(caller: &Principal, action: &mut Action) -> Result<(), Forbidden> {
     match action {
         Action::CreateLease { credential, .. } => *credential = caller.name(),
         Action::RevokeLease { by, .. } => *by = caller.lease_scope()?,
-        Action::Register { .. } | Action::Unregister { .. } | Action::Join { .. } | Action::Leave { .. } => {}
+        Action::Register { .. }
+        | Action::Unregister { .. }
+        | Action::Join { .. }
+        | Action::Leave { .. } => {}
     }
     Ok(())
 }

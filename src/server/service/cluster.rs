@@ -24,7 +24,12 @@ impl Service {
     /// Returns the nodes' addresses for clients. It takes no caller, since a request's origin is
     /// compared with them before its credential is read. Do not show them to unknown callers.
     pub fn node_urls(&self) -> impl Iterator<Item = (NodeId, String)> + use<> {
-        self.backends.cluster.status().nodes.into_iter().filter_map(|node| Some((node.id, node.http?)))
+        self.backends
+            .cluster
+            .status()
+            .nodes
+            .into_iter()
+            .filter_map(|node| Some((node.id, node.http?)))
     }
 
     /// Returns why a majority of the peers refuses this node, if so. It takes no caller, as
@@ -65,8 +70,13 @@ impl Service {
             MembershipChange::Lead { node } => ("transfer", *node),
             MembershipChange::Upgrade => ("upgrade", None),
         };
-        let audited = AuditedCall::of_admin(caller, call, node.map_or("cluster".to_owned(), |id| self.describe(id)));
-        let result = by_deadline(deadline, late, self.backends.cluster.change(change, &options)).await;
+        let audited = AuditedCall::of_admin(
+            caller,
+            call,
+            node.map_or("cluster".to_owned(), |id| self.describe(id)),
+        );
+        let result =
+            by_deadline(deadline, late, self.backends.cluster.change(change, &options)).await;
         audited.end(match &result {
             Ok(Ok(_)) => "done",
             Ok(Err(_)) => "refused",
@@ -89,7 +99,12 @@ impl Service {
     ) -> Result<Result<u64, FailureReason>, Forbidden> {
         caller.check_admin()?;
         let audited = AuditedCall::of_admin(caller, "snapshot", "this node");
-        let result = by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.take_snapshot(deadline)).await;
+        let result = by_deadline(
+            deadline,
+            FailureReason::Timeout,
+            self.backends.cluster.take_snapshot(deadline),
+        )
+        .await;
         audited.end(if result.is_ok() { "done" } else { "unknown" });
         Ok(result)
     }
@@ -101,7 +116,9 @@ impl Service {
     ) -> Result<Result<Backup, FailureReason>, Forbidden> {
         caller.check_admin()?;
         let audited = AuditedCall::of_admin(caller, "backup", "cp");
-        let result = by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.backup(deadline)).await;
+        let result =
+            by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.backup(deadline))
+                .await;
         audited.end(if result.is_ok() { "begun" } else { "not applied" });
         Ok(result)
     }
@@ -123,7 +140,8 @@ impl Service {
             };
             let is_last = page.len() < wanted;
             after = page.last().map(|record| record.id.clone());
-            readable.extend(page.into_iter().filter(|record| caller.may_read(record.name.as_str())));
+            readable
+                .extend(page.into_iter().filter(|record| caller.may_read(record.name.as_str())));
             if is_last || readable.len() >= wanted {
                 return Ok(Ok(readable));
             }
@@ -144,7 +162,9 @@ impl Service {
                 Err(reason) => return Ok(Err(reason)),
             };
             // A record that arrives after this look has not been checked.
-            let Some(record) = records.iter().find(|record| record.id == *id) else { return Ok(Ok(false)) };
+            let Some(record) = records.iter().find(|record| record.id == *id) else {
+                return Ok(Ok(false));
+            };
             caller.check_write(record.name.as_str())?;
         }
         Ok(self.backends.cluster.acknowledge_conflict(id))
@@ -166,7 +186,11 @@ impl Service {
     }
 
     /// Probes every peer through the injected faults, until the deadline.
-    pub async fn probe(&self, caller: &Principal, deadline: Instant) -> Result<BTreeMap<NodeId, bool>, Forbidden> {
+    pub async fn probe(
+        &self,
+        caller: &Principal,
+        deadline: Instant,
+    ) -> Result<BTreeMap<NodeId, bool>, Forbidden> {
         caller.check_known()?;
         Ok(self.backends.cluster.probe(deadline).await)
     }

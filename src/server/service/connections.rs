@@ -31,7 +31,9 @@ enum Party {
 
 impl Party {
     fn of(caller: &Principal) -> Self {
-        caller.name().map_or_else(|| Self::Address(caller.address().map(source_of)), Self::Credential)
+        caller
+            .name()
+            .map_or_else(|| Self::Address(caller.address().map(source_of)), Self::Credential)
     }
 
     fn credential(&self) -> Option<&CredentialName> {
@@ -111,7 +113,13 @@ impl Tables {
 impl OpenConnections {
     pub fn new(meter: Meter) -> Arc<Self> {
         let epoch = Instant::now();
-        Arc::new(Self { tables: Mutex::default(), closing: AtomicUsize::new(0), room: Notify::new(), epoch, meter })
+        Arc::new(Self {
+            tables: Mutex::default(),
+            closing: AtomicUsize::new(0),
+            room: Notify::new(),
+            epoch,
+            meter,
+        })
     }
 
     pub fn set_limits(&self, limits: ConnectionLimits) {
@@ -188,7 +196,8 @@ impl OpenConnections {
     /// Describes the largest holder of each table, for the log.
     pub fn describe_largest(&self) -> String {
         let mut tables = self.tables();
-        let rejected = tables.last_rejected.take().map(|party| format!("{party} was rejected last"));
+        let rejected =
+            tables.last_rejected.take().map(|party| format!("{party} was rejected last"));
         let kinds = [
             (&tables.admitted, "connections"),
             (&tables.streams, "streams"),
@@ -205,7 +214,9 @@ impl OpenConnections {
     pub(super) fn usage(&self) -> Vec<ConnectionUsage> {
         let tables = self.tables();
         let mut all = BTreeMap::<_, ConnectionUsage>::new();
-        for (party, count, bytes) in tables.admitted.holders().chain(tables.unauthenticated.holders()) {
+        for (party, count, bytes) in
+            tables.admitted.holders().chain(tables.unauthenticated.holders())
+        {
             let usage = all.entry(party.credential()).or_default();
             usage.connections += count as u64;
             usage.bytes += bytes as u64;
@@ -214,7 +225,10 @@ impl OpenConnections {
             all.entry(party.credential()).or_default().streams += count as u64;
         }
         all.into_iter()
-            .map(|(name, usage)| ConnectionUsage { credential: name.map(ToString::to_string), ..usage })
+            .map(|(name, usage)| ConnectionUsage {
+                credential: name.map(ToString::to_string),
+                ..usage
+            })
             .collect()
     }
 
@@ -231,7 +245,9 @@ impl OpenConnections {
             self.evict(&mut tables.unauthenticated, victim);
         }
         self.meter.connections.set((tables.admitted.len() + tables.unauthenticated.len()) as i64);
-        self.meter.connection_bytes.set((tables.admitted.weight() + tables.unauthenticated.weight()) as i64);
+        self.meter
+            .connection_bytes
+            .set((tables.admitted.weight() + tables.unauthenticated.weight()) as i64);
     }
 
     fn evict(&self, table: &mut PartyTable, victim: ConnectionId) {

@@ -45,7 +45,8 @@ impl Revocation {
     /// Waits until the caller's token is gone, or has other rights.
     pub async fn wait(&self) {
         let Some(credentials) = &self.credentials else { return pending().await };
-        let if_valid = |current: &Credentials| current.has(&self.caller).then(|| current.replaced.subscribe());
+        let if_valid =
+            |current: &Credentials| current.has(&self.caller).then(|| current.replaced.subscribe());
         loop {
             // The credentials must not be held while this waits, or they would never be dropped.
             let Some(mut replaced) = if_valid(&credentials.load()) else { return };
@@ -128,15 +129,20 @@ impl Credentials {
         let mut entries = Vec::<(TokenHash, Principal)>::new();
         let mut names = BTreeMap::<CredentialName, Principal>::new();
         let mut add = |line: usize, text: &str| {
-            let parsed = serde_json::from_str::<Line>(text).map_err(|_| CredentialsError::Malformed { line })?;
-            let hash = HEXLOWER_PERMISSIVE.decode(parsed.sha256.as_bytes()).ok().and_then(|hash| hash.try_into().ok());
+            let parsed = serde_json::from_str::<Line>(text)
+                .map_err(|_| CredentialsError::Malformed { line })?;
+            let hash = HEXLOWER_PERMISSIVE
+                .decode(parsed.sha256.as_bytes())
+                .ok()
+                .and_then(|hash| hash.try_into().ok());
             let hash: TokenHash = hash.ok_or(CredentialsError::NoHash { line })?;
             if entries.iter().any(|(known, _)| *known == hash) {
                 return Err(CredentialsError::SameToken { line });
             }
             let Line { name, read, write, admin, .. } = parsed;
             let rights = Rights { name, read, write, admin };
-            let known = names.entry(rights.name.clone()).or_insert_with(|| Principal::with(rights.clone()));
+            let known =
+                names.entry(rights.name.clone()).or_insert_with(|| Principal::with(rights.clone()));
             if known.rights() != Some(&rights) {
                 return Err(CredentialsError::OtherRights { line, name: rights.name });
             }
@@ -157,7 +163,9 @@ impl Credentials {
 
     /// Returns whether a caller's token is here, with the same rights.
     pub(super) fn has(&self, caller: &Principal) -> bool {
-        self.entries.iter().any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
+        self.entries
+            .iter()
+            .any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
     }
 
     /// Returns the number of credentials that may write something. Two tokens may share one.
@@ -187,7 +195,12 @@ mod tests {
     use super::*;
 
     fn rights(name: &str, write: &str) -> Rights {
-        Rights { name: name.parse().unwrap(), read: vec![], write: vec![write.to_owned()], admin: false }
+        Rights {
+            name: name.parse().unwrap(),
+            read: vec![],
+            write: vec![write.to_owned()],
+            admin: false,
+        }
     }
 
     #[test]
@@ -200,9 +213,18 @@ mod tests {
         let found = credentials.find(team.token.as_bytes()).unwrap();
         assert_eq!(found.name().unwrap().as_str(), "team");
         assert!(found.check_write("team/x").is_ok() && found.check_write("x").is_err());
-        assert_eq!(credentials.find(other.token.as_bytes()).unwrap().name().unwrap().as_str(), "other");
-        assert!(credentials.find(b"").is_none() && credentials.find(&team.token.as_bytes()[1..]).is_none());
-        assert_ne!(create_credential(&rights("team", "")).token, create_credential(&rights("team", "")).token);
+        assert_eq!(
+            credentials.find(other.token.as_bytes()).unwrap().name().unwrap().as_str(),
+            "other"
+        );
+        assert!(
+            credentials.find(b"").is_none()
+                && credentials.find(&team.token.as_bytes()[1..]).is_none()
+        );
+        assert_ne!(
+            create_credential(&rights("team", "")).token,
+            create_credential(&rights("team", "")).token
+        );
     }
 
     #[test]
@@ -218,15 +240,24 @@ mod tests {
     fn errors_name_the_line_and_never_quote_it() {
         let line = |write| create_credential(&rights("team", write)).line;
         let good = line("team/");
-        assert!(Credentials::parse(&format!("{good}\n{}", line("team/"))).is_ok(), "a token that is being changed");
+        assert!(
+            Credentials::parse(&format!("{good}\n{}", line("team/"))).is_ok(),
+            "a token that is being changed"
+        );
         let wider = line("");
         let name = "team".parse().unwrap();
         for (text, expected) in [
             (String::new(), CredentialsError::Empty),
             ("# none".to_owned(), CredentialsError::Empty),
             (format!("{good}\nquorate_secret"), CredentialsError::Malformed { line: 2 }),
-            (r#"{"name":"a","token":"quorate_secret"}"#.to_owned(), CredentialsError::Malformed { line: 1 }),
-            (r#"{"name":"a","sha256":"quorate_secret"}"#.to_owned(), CredentialsError::NoHash { line: 1 }),
+            (
+                r#"{"name":"a","token":"quorate_secret"}"#.to_owned(),
+                CredentialsError::Malformed { line: 1 },
+            ),
+            (
+                r#"{"name":"a","sha256":"quorate_secret"}"#.to_owned(),
+                CredentialsError::NoHash { line: 1 },
+            ),
             (format!("{good}\n{good}"), CredentialsError::SameToken { line: 2 }),
             (format!("{good}\n{wider}"), CredentialsError::OtherRights { line: 2, name }),
         ] {

@@ -4,8 +4,8 @@
 //! late, after its outcome was reported as unknown, cannot delete a later registration.
 
 use quorate_api::{
-    Action, Answer, Consistency, DeletePrefixBody, DeletedPageBody, EndTime, Entry, FailureReason, Group, Holder, Mode,
-    Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, Reply,
+    Action, Answer, Consistency, DeletePrefixBody, DeletedPageBody, EndTime, Entry, FailureReason,
+    Group, Holder, Mode, Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, Reply,
 };
 
 use super::audit::AuditedCall;
@@ -45,7 +45,13 @@ impl Service {
                 PrefixTarget::Members => list_members(self.registry(mode), request, &read).await,
             }
         };
-        let listed = match by_deadline(options.deadline, QueryFailure(FailureReason::Timeout), listing).await {
+        let listed = match by_deadline(
+            options.deadline,
+            QueryFailure(FailureReason::Timeout),
+            listing,
+        )
+        .await
+        {
             Ok(listed) => listed,
             // No command has been proposed yet, so even a timeout leaves no doubt.
             Err(QueryFailure(reason)) => return Ok(Err(CommandFailure::NotApplied(reason))),
@@ -59,8 +65,11 @@ impl Service {
 
         let audited = AuditedCall::of_deletion(caller, mode, request, actions.len());
         let result = self.batch(caller, mode, actions, options).await?.map(|reply| {
-            let deleted =
-                reply.value.iter().zip(leased).filter(|(outcome, _)| **outcome == Outcome::Ended(EndTime::Now));
+            let deleted = reply
+                .value
+                .iter()
+                .zip(leased)
+                .filter(|(outcome, _)| **outcome == Outcome::Ended(EndTime::Now));
             let value = count(deleted.map(|(_, is_leased)| is_leased), next);
             Reply { value, revision: reply.revision, provenance: reply.provenance }
         });
@@ -92,8 +101,13 @@ async fn list_names(
     request: &DeletePrefixBody,
     options: &QueryOptions,
 ) -> Result<Reply<Listed>, QueryFailure> {
-    let page = Page { prefix: request.prefix.clone(), after: request.after.clone(), limit: PAGE_LIMIT_MAX };
-    let Reply { value, revision, provenance } = registry.query(Query::Names { page }, options).await?;
+    let page = Page {
+        prefix: request.prefix.clone(),
+        after: request.after.clone(),
+        limit: PAGE_LIMIT_MAX,
+    };
+    let Reply { value, revision, provenance } =
+        registry.query(Query::Names { page }, options).await?;
     let Answer::Entries { entries, next } = value else { return Err(not_a_list()) };
     Ok(Reply { value: Listed { entries, next }, revision, provenance })
 }
@@ -108,7 +122,8 @@ async fn list_members(
     let within_group = request.after.as_deref().and_then(|after| after.split_once(SEPARATOR));
     let after = within_group.map(|(group, _)| group.to_owned()).or_else(|| request.after.clone());
     let page = Page { prefix: request.prefix.clone(), after, limit: PAGE_LIMIT_MAX };
-    let Reply { value, revision, provenance } = registry.query(Query::Groups { page }, options).await?;
+    let Reply { value, revision, provenance } =
+        registry.query(Query::Groups { page }, options).await?;
     let Answer::Groups { groups, mut next } = value else { return Err(not_a_list()) };
 
     // The cursor is the caller's input, and must not lead out of the prefix that was authorized.
@@ -116,15 +131,22 @@ async fn list_members(
         .filter(|(group, _)| group.starts_with(&request.prefix))
         .and_then(|(group, member)| Some((group.parse::<Group>().ok()?, Some(member.to_owned()))));
     // This node has just caught up, so the following reads need no round trip to a quorum.
-    let consistency = if registry.mode() == Mode::Cp { Consistency::Stale } else { Consistency::Local };
+    let consistency =
+        if registry.mode() == Mode::Cp { Consistency::Stale } else { Consistency::Local };
     let options = QueryOptions { consistency, ..options.clone() };
 
     let mut entries = Vec::new();
     let mut bytes = 0;
-    for (group, after) in unfinished.into_iter().chain(groups.into_iter().map(|listed| (listed.group, None))) {
+    for (group, after) in
+        unfinished.into_iter().chain(groups.into_iter().map(|listed| (listed.group, None)))
+    {
         let page = Page { prefix: String::new(), after, limit: PAGE_LIMIT_MAX - entries.len() };
-        let reply = registry.query(Query::Members { group: group.clone(), page, node: None }, &options).await?;
-        let Answer::Entries { entries: members, next: last_member } = reply.value else { return Err(not_a_list()) };
+        let reply = registry
+            .query(Query::Members { group: group.clone(), page, node: None }, &options)
+            .await?;
+        let Answer::Entries { entries: members, next: last_member } = reply.value else {
+            return Err(not_a_list());
+        };
         bytes += members.iter().map(|entry| entry.meta.size()).sum::<usize>();
         entries.extend(members);
 

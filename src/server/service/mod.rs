@@ -139,13 +139,19 @@ impl WaitingService {
 
     /// Returns the meter, unless callers need a token and this is none of theirs.
     pub fn meter(&self, token: Option<&[u8]>) -> Option<&Meter> {
-        let knows = |known: &CurrentCredentials| token.is_some_and(|token| known.load().find(token).is_some());
+        let knows = |known: &CurrentCredentials| {
+            token.is_some_and(|token| known.load().find(token).is_some())
+        };
         self.credentials.as_ref().is_none_or(knows).then_some(&self.meter)
     }
 }
 
 /// Returns the result of a call, or `late` if there is none shortly after the deadline.
-async fn by_deadline<T, E>(deadline: Instant, late: E, call: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+async fn by_deadline<T, E>(
+    deadline: Instant,
+    late: E,
+    call: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
     tokio::select! {
         biased;
         result = call => result,

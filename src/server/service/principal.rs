@@ -66,14 +66,21 @@ impl Principal {
 
     /// Returns the caller with these rights.
     pub fn with(rights: Rights) -> Self {
-        Self(Identity::Known(Arc::new(Account { rights, usage: Some(Arc::default()), token: None })), None)
+        Self(
+            Identity::Known(Arc::new(Account { rights, usage: Some(Arc::default()), token: None })),
+            None,
+        )
     }
 
     /// Returns the same caller as the holder of a token. The two share their usage.
     pub(super) fn holding(&self, token: TokenHash) -> Self {
         let Some(Account { rights, usage, .. }) = self.account() else { return self.clone() };
         Self(
-            Identity::Known(Arc::new(Account { rights: rights.clone(), usage: usage.clone(), token: Some(token) })),
+            Identity::Known(Arc::new(Account {
+                rights: rights.clone(),
+                usage: usage.clone(),
+                token: Some(token),
+            })),
             None,
         )
     }
@@ -81,7 +88,14 @@ impl Principal {
     /// Returns the same caller as the holder of a server's only credential.
     pub(super) fn without_competitors(&self) -> Self {
         let Some(Account { rights, token, .. }) = self.account() else { return self.clone() };
-        Self(Identity::Known(Arc::new(Account { rights: rights.clone(), usage: None, token: *token })), None)
+        Self(
+            Identity::Known(Arc::new(Account {
+                rights: rights.clone(),
+                usage: None,
+                token: *token,
+            })),
+            None,
+        )
     }
 
     /// Returns the same caller at this address.
@@ -130,7 +144,10 @@ impl Principal {
 
     /// Returns the prefixes that a caller who is no admin may read: also those that it may write.
     pub(super) fn readable(&self) -> impl Iterator<Item = &str> {
-        self.rights().into_iter().flat_map(|rights| rights.read.iter().chain(&rights.write)).map(String::as_str)
+        self.rights()
+            .into_iter()
+            .flat_map(|rights| rights.read.iter().chain(&rights.write))
+            .map(String::as_str)
     }
 
     /// Returns the caller's rights. Lists leave out what it may not read, so only these rights tell
@@ -167,7 +184,8 @@ impl Principal {
 
     /// Refuses a name or group that the caller may not write.
     pub fn check_write(&self, key: &str) -> Result<(), Forbidden> {
-        let covers = |rights: &Rights| rights.write.iter().any(|prefix| key.starts_with(prefix.as_str()));
+        let covers =
+            |rights: &Rights| rights.write.iter().any(|prefix| key.starts_with(prefix.as_str()));
         check(self.is_admin() || self.rights().is_some_and(covers), "write", key)
     }
 
@@ -180,20 +198,30 @@ impl Principal {
     pub(super) fn check_writer(&self, resource: &str) -> Result<(), Forbidden> {
         match self.is_writer() {
             true => Ok(()),
-            false => Err(Forbidden(format!("have {resource}, because it may write nothing; give it a --write prefix"))),
+            false => Err(Forbidden(format!(
+                "have {resource}, because it may write nothing; give it a --write prefix"
+            ))),
         }
     }
 
     /// Rejects a caller who is not an admin. `action` completes "this credential may not".
     pub(super) fn check_admin_for(&self, action: &str) -> Result<(), Forbidden> {
-        if self.is_admin() { Ok(()) } else { Err(Forbidden(format!("{action}; use the access token of an admin"))) }
+        if self.is_admin() {
+            Ok(())
+        } else {
+            Err(Forbidden(format!("{action}; use the access token of an admin")))
+        }
     }
 
     /// Refuses a command by its name or group. Only the registry knows who made a lease.
     pub fn check_action(&self, action: &Action) -> Result<(), Forbidden> {
         match action {
-            Action::Register { name, .. } | Action::Unregister { name, .. } => self.check_write(name.as_str()),
-            Action::Join { group, .. } | Action::Leave { group, .. } => self.check_write(group.as_str()),
+            Action::Register { name, .. } | Action::Unregister { name, .. } => {
+                self.check_write(name.as_str())
+            }
+            Action::Join { group, .. } | Action::Leave { group, .. } => {
+                self.check_write(group.as_str())
+            }
             Action::CreateLease { .. } => self.check_writer("a lease"),
             Action::RevokeLease { .. } => self.check_known(),
         }
@@ -203,10 +231,13 @@ impl Principal {
     pub(super) fn check_query(&self, query: &Query) -> Result<(), Forbidden> {
         match query {
             Query::Whereis { name, .. } => self.check_read(name.as_str()),
-            Query::Membership { group, .. } | Query::Members { group, .. } => self.check_read(group.as_str()),
-            Query::Names { .. } | Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => {
-                self.check_known()
+            Query::Membership { group, .. } | Query::Members { group, .. } => {
+                self.check_read(group.as_str())
             }
+            Query::Names { .. }
+            | Query::Groups { .. }
+            | Query::Lease { .. }
+            | Query::Leases { .. } => self.check_known(),
         }
     }
 }
@@ -228,12 +259,24 @@ mod tests {
     #[test]
     fn a_credential_allows_what_its_prefixes_say_and_no_more() {
         let team = caller("team", false);
-        assert!(team.may_read("shared/x") && team.may_read("team/x") && team.check_write("team/x").is_ok());
-        assert!(team.check_write("shared/x").is_err() && !team.may_read("tea") && !team.may_read("other"));
+        assert!(
+            team.may_read("shared/x")
+                && team.may_read("team/x")
+                && team.check_write("team/x").is_ok()
+        );
+        assert!(
+            team.check_write("shared/x").is_err()
+                && !team.may_read("tea")
+                && !team.may_read("other")
+        );
         assert_eq!(team.name(), Some("team".parse().unwrap()));
         assert_eq!(team.lease_scope(), Ok(team.name()));
         let admin = caller("root", true);
-        assert!(admin.check_write("other").is_ok() && admin.lease_scope() == Ok(None) && admin.name().is_some());
+        assert!(
+            admin.check_write("other").is_ok()
+                && admin.lease_scope() == Ok(None)
+                && admin.name().is_some()
+        );
         assert!(Principal::anybody().check_write("").is_ok() && Principal::anybody().is_admin());
     }
 

@@ -2,8 +2,8 @@
 
 use futures_util::future::join_all;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, EndTime, FailureReason, Mode, Outcome, Page, Query, Reply,
-    RevokedLeasesBody, UsageBody,
+    Action, Answer, Consistency, CredentialName, EndTime, FailureReason, Mode, Outcome, Page,
+    Query, Reply, RevokedLeasesBody, UsageBody,
 };
 use tokio::time::Instant;
 
@@ -29,7 +29,11 @@ impl Service {
                 Err(FailureReason::Starting) => None,
                 result => Some(result?),
             };
-            Ok(UsageBody { cp, ap: cluster.usage(Mode::Ap, deadline).await?, connections: self.connections.usage() })
+            Ok(UsageBody {
+                cp,
+                ap: cluster.usage(Mode::Ap, deadline).await?,
+                connections: self.connections.usage(),
+            })
         };
         Ok(by_deadline(deadline, FailureReason::Timeout, both).await)
     }
@@ -44,10 +48,12 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Reply<RevokedLeasesBody>, CommandFailure>, Forbidden> {
         caller.check_admin_for("revoke all leases of a credential")?;
-        let audited = AuditedCall::of_admin(caller, "revoke all", format!("{mode} leases of {credential}"));
+        let audited =
+            AuditedCall::of_admin(caller, "revoke all", format!("{mode} leases of {credential}"));
         let page = Page { after, limit: REVOKE_LEN_MAX, ..Page::default() };
         let revoking = revoke_page(self.registry(mode), credential, page, deadline);
-        let result = by_deadline(deadline, CommandFailure::Unknown(FailureReason::Timeout), revoking).await;
+        let result =
+            by_deadline(deadline, CommandFailure::Unknown(FailureReason::Timeout), revoking).await;
         match &result {
             Ok(reply) => audited.end(format!("{} revoked", reply.value.revoked)),
             Err(failure) => audited.end(result_of(failure)),
@@ -68,14 +74,19 @@ async fn revoke_page(
     };
     let query = Query::Leases { page, of: Some(credential.clone()) };
     let listed = registry.query(query, &QueryOptions::new(deadline, consistency)).await;
-    let Reply { value, mut revision, provenance } = listed.map_err(|failure| CommandFailure::NotApplied(failure.0))?;
+    let Reply { value, mut revision, provenance } =
+        listed.map_err(|failure| CommandFailure::NotApplied(failure.0))?;
     let Answer::Leases { leases, next } = value else {
-        return Err(CommandFailure::NotApplied(FailureReason::Internal("the leases were not listed".into())));
+        return Err(CommandFailure::NotApplied(FailureReason::Internal(
+            "the leases were not listed".into(),
+        )));
     };
 
     // On behalf of the credential, because another tenant may have taken a listed id by now.
     let options = CommandOptions::new(deadline);
-    let revoke = |lease| registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, &options);
+    let revoke = |lease| {
+        registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, &options)
+    };
     let mut revoked = 0;
     for result in join_all(leases.into_iter().map(|info| revoke(info.lease))).await {
         // Other leases of the page may have been revoked, so no failure is "not applied".

@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, Refusal, Reply, Subject, WatchEvent, WatchMessage,
+    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, Refusal, Reply, Subject,
+    WatchEvent, WatchMessage,
 };
 
 use super::principal::Principal;
-use crate::registry::{QueryFailure, QueryOptions, Registry, StreamBacklog, WatchItem, WatchStream};
+use crate::registry::{
+    QueryFailure, QueryOptions, Registry, StreamBacklog, WatchItem, WatchStream,
+};
 
 /// A watch that has only what its caller may read.
 pub struct VisibleWatch {
@@ -31,7 +34,10 @@ impl VisibleWatch {
         loop {
             let item = self.messages.next_item().await?;
             let skipped = self.skipped.take();
-            if matches!(&item, WatchItem::Shared(shared) if is_all_visible(&shared.message.event, &self.caller)) {
+            if matches!(
+                &item,
+                WatchItem::Shared(shared) if is_all_visible(&shared.message.event, &self.caller)
+            ) {
                 return Some(item);
             }
 
@@ -42,7 +48,12 @@ impl VisibleWatch {
             }
             let is_state = matches!(message.event, WatchEvent::State(_));
             match visible_event(message.event, &self.caller) {
-                Some(event) => return Some(WatchItem::Own(WatchMessage { event, position: message.position })),
+                Some(event) => {
+                    return Some(WatchItem::Own(WatchMessage {
+                        event,
+                        position: message.position,
+                    }));
+                }
                 None => self.skipped = message.position,
             }
             // A caller that may read nothing would hold this thread for a scan of the whole table.
@@ -95,7 +106,8 @@ fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
 /// Returns whether an event is a change set of which the caller may see everything.
 fn is_all_visible(event: &WatchEvent, caller: &Principal) -> bool {
     let WatchEvent::Change(set) = event else { return false };
-    caller.is_admin() || visible_changes(set, caller).is_some_and(|visible| Arc::ptr_eq(&visible, set))
+    caller.is_admin()
+        || visible_changes(set, caller).is_some_and(|visible| Arc::ptr_eq(&visible, set))
 }
 
 fn visible_changes(set: &Arc<ChangeSet>, caller: &Principal) -> Option<Arc<ChangeSet>> {
@@ -207,7 +219,9 @@ fn set_next(answer: &mut Answer) {
         Answer::Entries { entries, next } if next.is_none() => {
             *next = entries.last().map(|last| key(Subject::of(&last.holder)).to_owned());
         }
-        Answer::Groups { groups, next } if next.is_none() => *next = groups.last().map(|last| last.group.to_string()),
+        Answer::Groups { groups, next } if next.is_none() => {
+            *next = groups.last().map(|last| last.group.to_string())
+        }
         Answer::Entries { .. } | Answer::Groups { .. } => {}
         Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Refused(_) => {}
     }
@@ -232,7 +246,9 @@ fn clear(answer: &mut Answer) {
     match answer {
         Answer::Entries { entries, next } => (entries.clear(), *next = None),
         Answer::Groups { groups, next } => (groups.clear(), *next = None),
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Refused(_) => ((), ()),
+        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Refused(_) => {
+            ((), ())
+        }
     };
 }
 

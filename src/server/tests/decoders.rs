@@ -38,7 +38,10 @@ fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
             // The longest varint, at any place.
             _ => {
                 let at = rng.random_range(0..bytes.len());
-                bytes.splice(at..(at + 1).min(bytes.len()), [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]);
+                bytes.splice(
+                    at..(at + 1).min(bytes.len()),
+                    [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f],
+                );
             }
         }
         // With a valid prefix, more of them get past the first byte.
@@ -49,7 +52,10 @@ fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
         let ((), largest) = largest_allocation(|| decode(&bytes));
         let allowed = AHEAD_MAX + GROWTH_MAX * bytes.len();
         if largest > allowed {
-            return Some(format!("{largest} bytes at once for a message of {}: {bytes:?}", bytes.len()));
+            return Some(format!(
+                "{largest} bytes at once for a message of {}: {bytes:?}",
+                bytes.len()
+            ));
         }
     }
     None
@@ -60,7 +66,8 @@ fn commands(count: usize) -> Vec<Command> {
         let name = format!("name-{at}").parse().unwrap();
         let owner = "owner".parse().unwrap();
         let meta = "{\"k\":[1,2,3]}".parse::<Meta>().unwrap();
-        let action = Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
+        let action =
+            Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
         Command { action, node: 1, at: UnixMillis(7) }
     };
     (0..count).map(command).collect()
@@ -76,7 +83,10 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
 
     let entry = |at: u64| {
         let proposal = Proposal::encode(&Step::Batch(commands(3))).unwrap();
-        openraft::entry::RaftEntry::new(LogId::new_term_index(1, at), openraft::EntryPayload::Normal(proposal))
+        openraft::entry::RaftEntry::new(
+            LogId::new_term_index(1, at),
+            openraft::EntryPayload::Normal(proposal),
+        )
     };
     let entries = (0..5).map(entry).collect();
     let append = openraft::raft::AppendEntriesRequest {
@@ -123,7 +133,13 @@ fn tables() -> Vec<Vec<u8>> {
         let name = format!("name-{at}").parse().unwrap();
         let owner = "owner".parse().unwrap();
         let meta = Meta::empty();
-        take(Action::Register { name, owner, meta, lease: Some(lease.clone()), condition: Condition::Free });
+        take(Action::Register {
+            name,
+            owner,
+            meta,
+            lease: Some(lease.clone()),
+            condition: Condition::Free,
+        });
         let group = "group".parse().unwrap();
         let member = format!("member-{at}").parse().unwrap();
         take(Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) });
@@ -137,7 +153,9 @@ fn tables() -> Vec<Vec<u8>> {
 #[test]
 fn a_decoder_that_trusts_a_length_is_found_out() {
     let trusting = |bytes: &[u8]| {
-        if let Ok((claimed, _)) = postcard::take_from_bytes::<u64>(bytes.get(1..).unwrap_or_default()) {
+        if let Ok((claimed, _)) =
+            postcard::take_from_bytes::<u64>(bytes.get(1..).unwrap_or_default())
+        {
             black_box(Vec::<u8>::with_capacity(claimed.min(1 << 31) as usize));
         }
     };

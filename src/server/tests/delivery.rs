@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_api::{Action, Condition, FailureReason, Meta, Mode, NodeId, Outcome, Recipient, Token};
+use quorate_api::{
+    Action, Condition, FailureReason, Meta, Mode, NodeId, Outcome, Recipient, Token,
+};
 use tokio::time::{Instant, timeout};
 
 use crate::delivery::MessageRouter;
@@ -58,13 +60,17 @@ impl Node {
 type Members = BTreeMap<NodeId, String>;
 
 async fn links(node: NodeId, at: &str) -> std::io::Result<Links> {
-    let me = NodeIdentity { cluster: "test".into(), node, run: rand::random(), policy: "oldest".into() };
+    let me =
+        NodeIdentity { cluster: "test".into(), node, run: rand::random(), policy: "oldest".into() };
     Links::bind(test_world().network, me, at.parse().unwrap(), FaultTable::new(node)).await
 }
 
 fn start(registry: Arc<Reference>, links: Links, members: &Members) -> Node {
     let members = members.clone();
-    let router = MessageRouter::start(registry.clone(), registry.clone(), links.clone(), move || members.clone());
+    let router =
+        MessageRouter::start(registry.clone(), registry.clone(), links.clone(), move || {
+            members.clone()
+        });
     Node { registry, links, router }
 }
 

@@ -73,7 +73,8 @@ async fn a_reader_is_woken_only_by_events_that_it_wants() {
 #[tokio::test]
 async fn dropping_unwanted_events_does_not_overflow_a_reader() {
     let feed = Feed::of_events(100, usize::MAX);
-    let mut reader = feed.reader(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
+    let mut reader =
+        feed.reader(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
     (0..1_000).for_each(|at| publish(&feed, name(&format!("busy-{at}"))));
     assert!(!is_woken(&mut reader));
     assert_eq!(reader.read(10), Ok(Vec::new()));
@@ -91,9 +92,14 @@ async fn dropping_unwanted_events_does_not_overflow_a_reader() {
 async fn a_reader_notices_older_events_and_a_restart() {
     let feed = Feed::of_events(100, usize::MAX);
     (0..10).for_each(|at| publish(&feed, name(&format!("n{at}"))));
-    let mut reader = feed.reader(&Filter { names: vec!["n4".parse().unwrap()], ..Filter::default() });
+    let mut reader =
+        feed.reader(&Filter { names: vec!["n4".parse().unwrap()], ..Filter::default() });
     reader.seek(3);
-    assert_eq!(reader.read(100).unwrap().len(), 8, "the filter was not checked against older events");
+    assert_eq!(
+        reader.read(100).unwrap().len(),
+        8,
+        "the filter was not checked against older events"
+    );
     feed.append([name("n4")]);
     assert_eq!(reader.read(100), Ok(Vec::new()), "not published yet");
     feed.publish();
@@ -106,7 +112,9 @@ async fn a_reader_notices_older_events_and_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn m4_a_crowd_gets_a_lone_event_at_once_and_further_ones_together() {
     let feed = Feed::of_events(100, usize::MAX);
-    let watch = |name: &str| feed.reader(&Filter { names: vec![name.parse().unwrap()], ..Filter::default() });
+    let watch = |name: &str| {
+        feed.reader(&Filter { names: vec![name.parse().unwrap()], ..Filter::default() })
+    };
     let mut crowd = (0..1_000).map(|_| watch("popular")).collect::<Vec<_>>();
     let mut alone = watch("other");
     for (reader, key, pause_ms) in [(&mut crowd[0], "popular", 50), (&mut alone, "other", 5)] {
@@ -156,7 +164,12 @@ async fn m4_an_event_is_encoded_once_however_far_apart_its_readers_are() {
     let encoded_weight = feed.weight();
     assert!(encoded_weight >= unencoded_weight + sent.concat().len());
 
-    assert!(encode_all(&mut second).iter().map(|bytes| bytes.as_ptr()).eq(sent.iter().map(|bytes| bytes.as_ptr())));
+    assert!(
+        encode_all(&mut second)
+            .iter()
+            .map(|bytes| bytes.as_ptr())
+            .eq(sent.iter().map(|bytes| bytes.as_ptr()))
+    );
     assert_eq!(feed.weight(), encoded_weight);
 }
 
@@ -213,7 +226,10 @@ async fn m4_a_reader_that_falls_a_second_behind_skips_its_backlog() {
 #[tokio::test(start_paused = true)]
 async fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
     let (feed, mut reader) = followed(&Filter::default());
-    publish(&feed, ChangeSet { changes: vec![name("leased").changes.remove(0); 10_000], ..name("leased") });
+    publish(
+        &feed,
+        ChangeSet { changes: vec![name("leased").changes.remove(0); 10_000], ..name("leased") },
+    );
     publish_many(&feed, 1_000);
     advance(Duration::from_secs(10)).await;
     assert_eq!(race(&mut reader, &feed, 30, 1, 50).await, Ok(()));
@@ -221,7 +237,8 @@ async fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn m4_unwanted_events_are_no_backlog() {
-    let (feed, mut reader) = followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
+    let (feed, mut reader) =
+        followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
     publish(&feed, name("quiet"));
     assert_eq!(race(&mut reader, &feed, 30, 500, 1).await, Ok(()));
 }

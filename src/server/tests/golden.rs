@@ -14,7 +14,11 @@ fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
     fs::write(&path, "seven: 01 07*40\n").unwrap();
     let passes = |written: u8, read: u8| {
         let mut golden = Golden::at(path.clone(), "VERSION");
-        golden.values([("seven", 7)], |_| [&[1][..], &[written; 40]].concat(), |bytes| Some(bytes[40] + read));
+        golden.values(
+            [("seven", 7)],
+            |_| [&[1][..], &[written; 40]].concat(),
+            |bytes| Some(bytes[40] + read),
+        );
         std::panic::catch_unwind(|| golden.check()).is_ok()
     };
     assert_eq!([passes(7, 0), passes(8, 0), passes(7, 1)], [true, false, false]);
@@ -24,10 +28,14 @@ fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
 #[test]
 fn the_protocol_has_all_messages_of_its_previous_version_unchanged() {
     for format in ["net", "cp", "ap"] {
-        let read = |version| fs::read_to_string(root().join(format!("tests/golden/{format}/protocol-{version}.txt")));
+        let read = |version| {
+            fs::read_to_string(root().join(format!("tests/golden/{format}/protocol-{version}.txt")))
+        };
         let previous = read(PROTOCOL_VERSION - 1).unwrap();
         let present = read(PROTOCOL_VERSION).unwrap();
-        let missing = Vec::from_iter(previous.lines().filter(|line| !present.lines().any(|known| known == *line)));
+        let missing = Vec::from_iter(
+            previous.lines().filter(|line| !present.lines().any(|known| known == *line)),
+        );
         assert!(missing.is_empty(), "{format} lacks {missing:#?}");
     }
 }

@@ -6,9 +6,9 @@ use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode, Outcome,
-    PAGE_LIMIT_MAX, Page, Position, Provenance, Query, Refusal, Reply, Revision, Subject, Token, UnixMillis,
-    WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Action, Answer, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode,
+    Outcome, PAGE_LIMIT_MAX, Page, Position, Provenance, Query, Refusal, Reply, Revision, Subject,
+    Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use tokio::time::Instant;
 
@@ -16,8 +16,8 @@ use crate::feed::{Feed, Reader};
 use crate::raft::step::Step;
 use crate::raft::table::{Events, Table};
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchItem,
-    WatchStream,
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchItem, WatchStream,
 };
 
 const HISTORY_LEN: usize = 10_000;
@@ -31,7 +31,11 @@ pub struct Reference {
 
 impl Default for Reference {
     fn default() -> Self {
-        Self { table: Mutex::default(), feed: Feed::new(1, HISTORY_LEN), cut_off: AtomicBool::new(false) }
+        Self {
+            table: Mutex::default(),
+            feed: Feed::new(1, HISTORY_LEN),
+            cut_off: AtomicBool::new(false),
+        }
     }
 }
 
@@ -55,7 +59,12 @@ fn command(action: Action) -> Command {
     Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }
 }
 
-fn carry_out(table: &mut Table, call: &CommandOptions, action: Action, events: &mut Events) -> Outcome {
+fn carry_out(
+    table: &mut Table,
+    call: &CommandOptions,
+    action: Action,
+    events: &mut Events,
+) -> Outcome {
     let command = command(action);
     let step = match call.by.clone() {
         Some(by) => Step::CommandBy { by, command },
@@ -70,7 +79,11 @@ impl Registry for Reference {
         Mode::Cp
     }
 
-    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        action: Action,
+        call: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = match action {
             Action::CreateLease { lease: None, ttl_ms, credential } => {
                 let chosen = format!("lease-{}", self.table().revision() + 1).parse().unwrap();
@@ -81,7 +94,11 @@ impl Registry for Reference {
         Ok(self.with(|table, events| carry_out(table, call, action, events)))
     }
 
-    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(
+        &self,
+        query: Query,
+        call: &QueryOptions,
+    ) -> Result<Reply<Answer>, QueryFailure> {
         if self.cut_off.load(Ordering::Relaxed) {
             return Err(QueryFailure(FailureReason::NoQuorum));
         }
@@ -91,13 +108,22 @@ impl Registry for Reference {
             Some(Revision::Cp(least)) if *least > table.revision() => {
                 Err(QueryFailure(FailureReason::Behind { applied: revision }))
             }
-            Some(_) | None => Ok(Reply { value: table.query(&query), revision, provenance: Provenance::default() }),
+            Some(_) | None => Ok(Reply {
+                value: table.query(&query),
+                revision,
+                provenance: Provenance::default(),
+            }),
         }
     }
 
-    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        Ok(self
-            .with(|table, events| actions.into_iter().map(|action| carry_out(table, call, action, events)).collect()))
+    async fn batch(
+        &self,
+        actions: Vec<Action>,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        Ok(self.with(|table, events| {
+            actions.into_iter().map(|action| carry_out(table, call, action, events)).collect()
+        }))
     }
 
     async fn keep_alive(
@@ -106,12 +132,18 @@ impl Registry for Reference {
         _: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
         Ok(self.with(|table, _| {
-            let kept = |(lease, tokens)| Ok(table.keep_alive_reply(&table.renewable(lease, keep.by.as_ref())?, tokens));
+            let kept = |(lease, tokens)| {
+                Ok(table.keep_alive_reply(&table.renewable(lease, keep.by.as_ref())?, tokens))
+            };
             keep.each().map(kept).collect()
         }))
     }
 
-    async fn watch(&self, watch: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        watch: WatchRequest,
+        _: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         let table = self.table();
         let (first, next) = self.feed.bounds();
         let next = match watch.from {
@@ -128,7 +160,10 @@ impl Registry for Reference {
         };
         let mut waiting = Vec::new();
         if watch.initial {
-            waiting.push(WatchMessage { event: WatchEvent::State(all(&table, &watch.filter)), position: None });
+            waiting.push(WatchMessage {
+                event: WatchEvent::State(all(&table, &watch.filter)),
+                position: None,
+            });
             waiting.push(WatchMessage {
                 event: WatchEvent::Synced,
                 position: Some(Revision::Cp(table.revision()).into()),
@@ -164,7 +199,11 @@ fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
     let mut found = entries(Query::Names { page: page.clone() });
     if let Answer::Groups { groups, .. } = table.query(&Query::Groups { page: page.clone() }) {
         for group in groups {
-            found.extend(entries(Query::Members { group: group.group, page: page.clone(), node: None }));
+            found.extend(entries(Query::Members {
+                group: group.group,
+                page: page.clone(),
+                node: None,
+            }));
         }
     }
     found.retain(|entry| filter.wants(Subject::of(&entry.holder)));
@@ -185,11 +224,16 @@ impl WatchStream for MemoryWatch {
         }
         loop {
             let Ok(events) = self.reader.read(1) else {
-                return Some(WatchItem::Own(WatchMessage { event: WatchEvent::Overflow, position: None }));
+                return Some(WatchItem::Own(WatchMessage {
+                    event: WatchEvent::Overflow,
+                    position: None,
+                }));
             };
             match events.first() {
                 Some(event) => {
-                    if let Some(item) = self.reader.select(event, || event.content.revision.clone().into()) {
+                    if let Some(item) =
+                        self.reader.select(event, || event.content.revision.clone().into())
+                    {
                         return Some(item);
                     }
                 }

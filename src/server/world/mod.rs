@@ -10,7 +10,11 @@
 //! - [`clock`]: the wall clock, and the time since boot
 //! - [`threads`]: work that blocks, and how it waits
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the one place for them")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this is the one place for them"
+)]
 
 pub mod clock;
 pub mod disk;
@@ -96,7 +100,11 @@ impl World {
     }
 
     /// Blocks this thread as [`block_on`](Self::block_on) does. Returns none after the timeout.
-    pub fn block_for<T>(&self, timeout: Option<Duration>, future: impl Future<Output = T>) -> Option<T> {
+    pub fn block_for<T>(
+        &self,
+        timeout: Option<Duration>,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
         // A task's budget would never be filled again while its thread waits here.
         let mut future = pin!(unconstrained(future));
         let mut result = None;

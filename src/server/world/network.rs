@@ -56,7 +56,8 @@ pub trait StreamListener: Send {
 /// The port of the HTTP API.
 pub trait CallerListener: Send {
     fn address(&self) -> io::Result<SocketAddr>;
-    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Box<dyn CallerStream>>>;
+    fn poll_accept(&mut self, context: &mut Context<'_>)
+    -> Poll<io::Result<Box<dyn CallerStream>>>;
 }
 
 /// A connection from a caller of the HTTP API.
@@ -64,7 +65,11 @@ pub trait CallerStream: AsyncRead + AsyncWrite + Send + Unpin {
     /// Returns the caller's address, unless the connection has broken.
     fn caller(&self) -> Option<IpAddr>;
     /// Reads bytes, and leaves them in the stream.
-    fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>>;
+    fn poll_peek(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>>;
     /// Closes the stream, and drops what has not been sent yet.
     fn reset(self: Box<Self>);
 }
@@ -74,7 +79,10 @@ impl CallerListener for TcpListener {
         self.local_addr()
     }
 
-    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Box<dyn CallerStream>>> {
+    fn poll_accept(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<Box<dyn CallerStream>>> {
         TcpListener::poll_accept(self, context).map_ok(|(stream, _)| {
             // Answers are written whole: waiting to fill a segment would only delay them.
             let _ = stream.set_nodelay(true);
@@ -98,7 +106,11 @@ impl CallerStream for TcpStream {
         self.peer_addr().ok().map(|address| address.ip().to_canonical())
     }
 
-    fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_peek(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         TcpStream::poll_peek(self, context, buffer).map_ok(drop)
     }
 
@@ -176,7 +188,8 @@ impl Transport for SystemTransport {
             if let Ok(Some(connected)) = timeout(NEXT_ATTEMPT_AFTER, attempts.join_next()).await {
                 let stream = connected.map_err(io::Error::other)??;
                 let mut reached = self.reached.lock().unwrap_or_else(PoisonError::into_inner);
-                if addresses.len() > 1 && (reached.len() < NAMES_MAX || reached.contains_key(name)) {
+                if addresses.len() > 1 && (reached.len() < NAMES_MAX || reached.contains_key(name))
+                {
                     reached.insert(name.to_owned(), stream.peer_addr()?);
                 }
                 return split(stream);
@@ -210,7 +223,9 @@ async fn addresses_of(name: &str, reached: Option<SocketAddr>) -> io::Result<Vec
 fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_PERIOD))?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_PERIOD),
+    )?;
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
     // Pings are too few for fast retransmission, and three doubled timeouts would make a peer down.

@@ -31,7 +31,8 @@ extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_ui
     #[cfg(feature = "flaws")]
     if super::sled::KEEPS_RANGE_SYNCS.load(std::sync::atomic::Ordering::Relaxed) {
         // SAFETY: the call takes no pointer.
-        return unsafe { libc::syscall(libc::SYS_sync_file_range, file, _offset, _len, _flags) } as c_int;
+        return unsafe { libc::syscall(libc::SYS_sync_file_range, file, _offset, _len, _flags) }
+            as c_int;
     }
     // SAFETY: the call takes no pointer, and fails if the descriptor is not open.
     unsafe { libc::fdatasync(file) }

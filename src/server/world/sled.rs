@@ -55,13 +55,18 @@ pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, Da
     let db = match open_unlocked(path) {
         // The damage may be in the index, which sled can usually rebuild from the data. If it
         // cannot, the database is empty, and the checks of the log and the snapshots notice that.
-        Err(DatabaseError::Damaged(_)) if remove_index(disk, path).map_err(DatabaseError::Unusable)? => {
+        Err(DatabaseError::Damaged(_))
+            if remove_index(disk, path).map_err(DatabaseError::Unusable)? =>
+        {
             open_once(path)?
         }
         other => other?,
     };
-    disk.open(&path.join(SETTINGS_FILE)).and_then(|file| file.sync()).map_err(DatabaseError::Unusable)?;
-    let tree = catch_panic(|| db.open_tree("quorate"))?.map_err(|e| DatabaseError::Damaged(e.to_string()))?;
+    disk.open(&path.join(SETTINGS_FILE))
+        .and_then(|file| file.sync())
+        .map_err(DatabaseError::Unusable)?;
+    let tree = catch_panic(|| db.open_tree("quorate"))?
+        .map_err(|e| DatabaseError::Damaged(e.to_string()))?;
     if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
         return Err(DatabaseError::Damaged("it holds blob files, which we never write".into()));
     }
@@ -166,7 +171,9 @@ fn open_unlocked(path: &Path) -> Result<sled::Db, DatabaseError> {
     let began = Instant::now();
     loop {
         match open_once(path) {
-            Err(DatabaseError::InUse) if began.elapsed() < LOCK_TIMEOUT => thread::sleep(LOCK_TIMEOUT / 100),
+            Err(DatabaseError::InUse) if began.elapsed() < LOCK_TIMEOUT => {
+                thread::sleep(LOCK_TIMEOUT / 100)
+            }
             other => return other,
         }
     }
@@ -180,8 +187,12 @@ fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
         // We flush ourselves. sled's thread would only move pages at other times.
         .flush_every_ms(None);
     catch_panic(|| config.open())?.map_err(|e| match e {
-        sled::Error::Io(e) if e.to_string().contains("could not acquire lock") => DatabaseError::InUse,
-        sled::Error::Io(source) if source.kind() != io::ErrorKind::UnexpectedEof => DatabaseError::Unusable(source),
+        sled::Error::Io(e) if e.to_string().contains("could not acquire lock") => {
+            DatabaseError::InUse
+        }
+        sled::Error::Io(source) if source.kind() != io::ErrorKind::UnexpectedEof => {
+            DatabaseError::Unusable(source)
+        }
         other => DatabaseError::Damaged(other.to_string()),
     })
 }
@@ -200,7 +211,9 @@ fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DatabaseError> {
     CATCHES_PANIC.set(true);
     let result = panics::catch(work);
     CATCHES_PANIC.set(false);
-    result.map_err(|why| DatabaseError::Damaged(format!("sled gave up: {}", why.lines().next().unwrap_or(""))))
+    result.map_err(|why| {
+        DatabaseError::Damaged(format!("sled gave up: {}", why.lines().next().unwrap_or("")))
+    })
 }
 
 thread_local! {

@@ -18,7 +18,9 @@ impl Disk for SystemDisk {
         if path.is_file() {
             return Err(io::ErrorKind::NotADirectory.into());
         }
-        if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists()) {
+        if let Some(parent) =
+            path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists())
+        {
             self.create_directory(parent)?;
         }
         fs::create_dir_all(path)?;
@@ -26,7 +28,9 @@ impl Disk for SystemDisk {
         // An existing directory is synced too, because its creator may have been killed before it
         // got this far. A mount point, or a directory whose parent we may not read, is not ours.
         match File::open(path.join("..")) {
-            Ok(parent) if parent.metadata()?.dev() == fs::metadata(path)?.dev() => parent.sync_all(),
+            Ok(parent) if parent.metadata()?.dev() == fs::metadata(path)?.dev() => {
+                parent.sync_all()
+            }
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
             _ => Ok(()),
         }
@@ -41,7 +45,9 @@ impl Disk for SystemDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(File::options().read(true).write(true).create(true).truncate(false).open(path)?))
+        Ok(Box::new(
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?,
+        ))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -61,7 +67,9 @@ impl Disk for SystemDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        fs::remove_file(path).or_else(|error| {
+            if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+        })
     }
 
     fn space(&self, directory: &Path) -> DiskSpace {

@@ -37,7 +37,12 @@ mod linux {
     ///
     /// `bytes` must point to `len` bytes.
     #[unsafe(no_mangle)]
-    unsafe extern "C" fn pwrite64(file: c_int, bytes: *const c_void, len: usize, offset: i64) -> isize {
+    unsafe extern "C" fn pwrite64(
+        file: c_int,
+        bytes: *const c_void,
+        len: usize,
+        offset: i64,
+    ) -> isize {
         loop {
             // SAFETY: the caller guarantees what this system call requires.
             let written = unsafe { libc::syscall(libc::SYS_pwrite64, file, bytes, len, offset) };
@@ -59,7 +64,8 @@ mod linux {
     fn waits(file: BorrowedFd) -> bool {
         let Ok(file) = rustix::fs::fstat(file) else { return false };
         let directories = DIRECTORIES.lock().expect("no panic while held").clone();
-        let entries = directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten();
+        let entries =
+            directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten();
         let mut files = entries.filter_map(|entry| fs::metadata(entry.ok()?.path()).ok());
         files.any(|found| (found.dev(), found.ino()) == (file.st_dev, file.st_ino))
     }

@@ -9,7 +9,9 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::relay::{Relay, RelayFault};
-use super::support::{ANSWER_TIMEOUT, Agent, at_server, index, join, leave, member_ids, node_and_agent};
+use super::support::{
+    ANSWER_TIMEOUT, Agent, at_server, index, join, leave, member_ids, node_and_agent,
+};
 use crate::nodes::Nodes;
 
 #[test]
@@ -24,7 +26,10 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
     join(port, "cp", "team/db", &["10.0.0.2:5432"], &[]);
     agent.wait_members("team/db", &["10.0.0.2:5432"]);
 
-    assert_eq!(agent.get("/v1/catalog/services").json(), json!({ "team/db": [], "web": ["blue", "v2"] }));
+    assert_eq!(
+        agent.get("/v1/catalog/services").json(),
+        json!({ "team/db": [], "web": ["blue", "v2"] })
+    );
     let answer = agent.get("/v1/health/service/web?passing&stale&dc=dc1");
     assert_eq!(member_ids(&answer), ["10.0.0.1:80", "10.0.0.2:81"]);
     assert_eq!(answer.header("X-Consul-Knownleader"), Some("true"));
@@ -37,7 +42,10 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
         ("Tags", json!(["blue", "v2"])),
         ("Meta", json!({ "rack": "b2" })),
     ] {
-        assert_eq!((&health["Service"][field], &entry[format!("Service{field}")]), (&expected, &expected));
+        assert_eq!(
+            (&health["Service"][field], &entry[format!("Service{field}")]),
+            (&expected, &expected)
+        );
     }
     assert_eq!(health["Checks"][0]["Status"], "passing");
     assert_eq!(agent.members("web?tag=BLUE&tag=v2").unwrap(), ["10.0.0.1:80"]);
@@ -50,7 +58,11 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
         ("health/state/any", 3),
         ("health/state/critical", 0),
     ] {
-        assert_eq!(agent.get(&format!("/v1/{path}")).json().as_array().unwrap().len(), count, "{path}");
+        assert_eq!(
+            agent.get(&format!("/v1/{path}")).json().as_array().unwrap().len(),
+            count,
+            "{path}"
+        );
     }
     assert_eq!(agent.get("/v1/agent/self").json()["Config"]["Datacenter"], "dc1");
     assert_eq!(agent.get("/v1/status/leader").json(), format!("127.0.0.1:{}", nodes.ports[0].1));
@@ -82,7 +94,12 @@ fn a_blocking_query_ends_when_its_own_service_changes_or_its_time_is_up() {
     agent.wait_blocking(1);
     // The member joins again under a lease, which changes nothing that the catalog shows.
     at_server(port, "POST", "cp/leases", &json!({ "lease": "l", "ttl_ms": 600_000 }));
-    at_server(port, "PUT", "cp/groups/web/members/10.0.0.1:80", &json!({ "lease": "l", "meta": { "tags": [] } }));
+    at_server(
+        port,
+        "PUT",
+        "cp/groups/web/members/10.0.0.1:80",
+        &json!({ "lease": "l", "meta": { "tags": [] } }),
+    );
     leave(port, "cp", "db", "10.0.0.9:5432");
     agent.wait_members("db", &[]);
     assert_eq!(agent.metric("blocking_queries"), Some(1));
@@ -112,14 +129,20 @@ fn blocking_queries_leave_room_for_other_calls_and_end_with_their_callers() {
     assert_eq!(index(&oldest.answer()), unchanged);
 
     // Connections beyond the limit displace each other, and no blocking query.
-    let idle = (0..CONNECTIONS_MAX).map(|_| TcpStream::connect(agent.consul).unwrap()).collect::<Vec<_>>();
+    let idle =
+        (0..CONNECTIONS_MAX).map(|_| TcpStream::connect(agent.consul).unwrap()).collect::<Vec<_>>();
     let mut first = &idle[0];
     first.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
     assert_eq!(first.read(&mut [0]).unwrap(), 0);
     assert_eq!(agent.metric("blocking_queries"), Some(BLOCKING_QUERIES_MAX));
     assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::NXDomain);
     let session = agent.call("PUT /v1/session/create", r#"{"TTL":"1m"}"#).json();
-    assert_eq!(agent.call(&format!("PUT /v1/session/renew/{}", session["ID"].as_str().unwrap()), "").status, 200);
+    assert_eq!(
+        agent
+            .call(&format!("PUT /v1/session/renew/{}", session["ID"].as_str().unwrap()), "")
+            .status,
+        200
+    );
     assert!(agent.write("PUT /v1/kv/a", "written"));
     assert_eq!(of_key.answer().status, 200);
 
@@ -141,7 +164,10 @@ fn a_consistent_query_sees_what_the_copy_has_missed_and_fails_without_a_server()
     assert!(agent.members("web?consistent").is_err());
     relay.set(RelayFault::None);
     assert_eq!(agent.members("web").unwrap(), ["10.0.0.1:80"]);
-    assert_eq!(agent.members("web?consistent&near=_agent").unwrap(), ["10.0.0.2:80", "10.0.0.1:80"]);
+    assert_eq!(
+        agent.members("web?consistent&near=_agent").unwrap(),
+        ["10.0.0.2:80", "10.0.0.1:80"]
+    );
     assert_eq!(agent.get("/v1/health/state/any?consistent").json().as_array().unwrap().len(), 2);
 }
 
@@ -154,8 +180,12 @@ fn concurrent_watchers_of_a_large_service_each_get_the_whole_response_to_their_o
     join(nodes.http_port(0), "cp", "web", &members[100..], &[]);
     agent.wait_members("web", &members);
 
-    let queries = [("/v1/health/service/web", &members[1..]), ("/v1/health/service/web?tag=blue", &members[1..100])];
-    let watchers = queries.repeat(3).into_iter().map(|(path, expected)| (agent.block(path, "60s"), expected));
+    let queries = [
+        ("/v1/health/service/web", &members[1..]),
+        ("/v1/health/service/web?tag=blue", &members[1..100]),
+    ];
+    let watchers =
+        queries.repeat(3).into_iter().map(|(path, expected)| (agent.block(path, "60s"), expected));
     let watchers = watchers.collect::<Vec<_>>();
     agent.wait_blocking(6);
     leave(nodes.http_port(0), "cp", "web", members[0]);

@@ -7,7 +7,9 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use test_support::until;
 
-use super::support::{Agent, Credential, GuardedNode, MODES, assert_error, join, leave, node_and_agent};
+use super::support::{
+    Agent, Credential, GuardedNode, MODES, assert_error, join, leave, node_and_agent,
+};
 use crate::nodes::{Nodes, http};
 
 const WEB: [&str; 3] = ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"];
@@ -24,13 +26,19 @@ fn assert_lists(agent: &Agent, members: &[&str]) {
 #[track_caller]
 fn assert_uncertain(agent: &Agent, service: &str, reason: &str) {
     assert_error(&agent.get(&format!("/v1/health/service/{service}")), 500, reason);
-    assert_eq!(agent.code(&format!("{service}.service.quorate"), RecordType::SRV), ResponseCode::ServFail);
+    assert_eq!(
+        agent.code(&format!("{service}.service.quorate"), RecordType::SRV),
+        ResponseCode::ServFail
+    );
 }
 
 #[track_caller]
 fn assert_absent(agent: &Agent, service: &str) {
     assert_eq!(agent.members(service), Ok(Vec::new()));
-    assert_eq!(agent.code(&format!("{service}.service.quorate"), RecordType::A), ResponseCode::NXDomain);
+    assert_eq!(
+        agent.code(&format!("{service}.service.quorate"), RecordType::A),
+        ResponseCode::NXDomain
+    );
 }
 
 fn is_unsure(port: u16) -> bool {
@@ -93,7 +101,8 @@ fn an_agent_answers_nothing_before_it_has_had_a_whole_state() {
     join(port, "ap", "web", &WEB[..1], &[]);
     let agent = Agent::start(&[port], &["--mode", "ap"]);
     until("the agent has the unsure server's state", || agent.metric("instances") == Some(1));
-    let answers = ["/readyz", "/v1/health/service/web", "/v1/catalog/services"].map(|path| agent.get(path));
+    let answers =
+        ["/readyz", "/v1/health/service/web", "/v1/catalog/services"].map(|path| agent.get(path));
     let code = agent.code("web.service.quorate", RecordType::A);
     assert!(is_unsure(port), "the test was too slow");
     for (answer, status) in answers.iter().zip([503, 500, 500]) {
@@ -231,7 +240,9 @@ fn a_group_outside_the_rights_gets_an_error_also_after_they_have_changed() {
 
     node.rewrite(&[&writer.line]);
     for agent in &agents {
-        until("the token is rejected", || agent.members("db2").is_err_and(|why| why.contains("--credential-file")));
+        until("the token is rejected", || {
+            agent.members("db2").is_err_and(|why| why.contains("--credential-file"))
+        });
         agent.wait_members("db", &WEB[1..2]);
     }
 }

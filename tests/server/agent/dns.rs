@@ -50,11 +50,17 @@ fn a_service_is_found_by_its_addresses_ports_and_tags() {
     // Some programs ignore the additional records, and ask for each target.
     for record in &all.additionals {
         let name = record.name.to_ascii();
-        assert_eq!(agent.records(name.trim_end_matches('.'), record.record_type()), [record.data.to_string()]);
+        assert_eq!(
+            agent.records(name.trim_end_matches('.'), record.record_type()),
+            [record.data.to_string()]
+        );
     }
 
     assert_eq!(agent.records("db.service.quorate", SRV), ["1 1 5432 db.invalid."]);
-    assert!(matches!(&agent.ask("db.service.quorate", A).answers[..], [only] if matches!(only.data, RData::CNAME(_))));
+    assert!(matches!(
+        &agent.ask("db.service.quorate", A).answers[..],
+        [only] if matches!(only.data, RData::CNAME(_))
+    ));
     // Most programs take the first address.
     let mut firsts = BTreeSet::new();
     until("each address has come first", || {
@@ -67,7 +73,9 @@ fn a_service_is_found_by_its_addresses_ports_and_tags() {
 fn a_name_leads_to_its_owner_while_that_is_an_address() {
     let (nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
-    let take = |owner| at_server(port, "PUT", "cp/names/db.main?takeover=true", &json!({ "owner": owner }));
+    let take = |owner| {
+        at_server(port, "PUT", "cp/names/db.main?takeover=true", &json!({ "owner": owner }))
+    };
     let shows = |addresses: &[&str]| {
         until(&format!("the name has {addresses:?}"), || {
             data(&agent.ask("db.main.name.quorate", A).answers) == addresses
@@ -112,10 +120,17 @@ fn an_absent_name_differs_from_an_absent_type_and_from_a_foreign_name() {
     ];
     for (name, kind, code) in absent {
         let response = agent.ask(name, kind);
-        assert_eq!((response.metadata.response_code, response.answers.len()), (code, 0), "{name} {kind}");
+        assert_eq!(
+            (response.metadata.response_code, response.answers.len()),
+            (code, 0),
+            "{name} {kind}"
+        );
         // Without this record a resolver chooses for how long it believes the absence.
         let [soa] = &response.authorities[..] else { panic!("{response}") };
-        assert!(soa.ttl == 1 && matches!(&soa.data, RData::SOA(soa) if soa.minimum == 1), "{response}");
+        assert!(
+            soa.ttl == 1 && matches!(&soa.data, RData::SOA(soa) if soa.minimum == 1),
+            "{response}"
+        );
     }
     assert_eq!((agent.records("quorate", SOA).len(), agent.records("quorate", NS).len()), (1, 1));
 
@@ -127,10 +142,19 @@ fn an_absent_name_differs_from_an_absent_type_and_from_a_foreign_name() {
         change(&mut query);
         u16::from(agent.by_udp(&query).metadata.response_code)
     };
-    assert_eq!(code_after(|query| query.queries[0].query_class = DNSClass::CH), u16::from(ResponseCode::Refused));
-    assert_eq!(code_after(|query| query.metadata.op_code = OpCode::Notify), u16::from(ResponseCode::NotImp));
+    assert_eq!(
+        code_after(|query| query.queries[0].query_class = DNSClass::CH),
+        u16::from(ResponseCode::Refused)
+    );
+    assert_eq!(
+        code_after(|query| query.metadata.op_code = OpCode::Notify),
+        u16::from(ResponseCode::NotImp)
+    );
     assert_eq!(code_after(|query| query.queries.clear()), u16::from(ResponseCode::FormErr));
-    assert_eq!(code_after(|query| *query = with_edns(query.clone(), 512, 1)), u16::from(ResponseCode::BADVERS));
+    assert_eq!(
+        code_after(|query| *query = with_edns(query.clone(), 512, 1)),
+        u16::from(ResponseCode::BADVERS)
+    );
 }
 
 #[test]
@@ -151,7 +175,13 @@ fn the_domain_and_the_datacenter_can_be_chosen_and_case_does_not_count() {
 fn a_large_group_gives_a_fixed_subset_with_edns_a_random_one_without_and_all_over_tcp() {
     let (nodes, agent) = node_and_agent(&[]);
     let members = (0..200).map(|at| format!("10.0.0.{at}:80")).collect::<Vec<_>>();
-    join(nodes.http_port(0), "cp", "web", &members.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
+    join(
+        nodes.http_port(0),
+        "cp",
+        "web",
+        &members.iter().map(String::as_str).collect::<Vec<_>>(),
+        &[],
+    );
     until("all have joined", || agent.metric("instances") == Some(200));
 
     let [addresses, services] = [A, SRV].map(|kind| query("web.service.quorate", kind));
@@ -183,13 +213,24 @@ fn a_large_group_gives_a_fixed_subset_with_edns_a_random_one_without_and_all_ove
 fn host_names_are_resolved_also_in_the_agents_own_domain_and_in_a_cycle() {
     let (nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
-    join(port, "cp", "web", &["10.0.0.1:80", "localhost:80", "gone.invalid:80", "Alias.service.quorate:80"], &[]);
+    join(
+        port,
+        "cp",
+        "web",
+        &["10.0.0.1:80", "localhost:80", "gone.invalid:80", "Alias.service.quorate:80"],
+        &[],
+    );
     join(port, "cp", "alias", &["web.service.quorate.:80"], &[]);
     agent.wait_members("alias", &["web.service.quorate.:80"]);
-    until("localhost is resolved", || agent.records("web.service.quorate", A) == ["10.0.0.1", "127.0.0.1"]);
+    until("localhost is resolved", || {
+        agent.records("web.service.quorate", A) == ["10.0.0.1", "127.0.0.1"]
+    });
     assert_eq!(agent.records("alias.service.quorate", A), ["10.0.0.1", "127.0.0.1"]);
     let additionals = agent.by_tcp(&[query("web.service.quorate", SRV)]).remove(0).additionals;
-    assert!(additionals.iter().any(|record| record.name.to_ascii() == "localhost."), "{additionals:?}");
+    assert!(
+        additionals.iter().any(|record| record.name.to_ascii() == "localhost."),
+        "{additionals:?}"
+    );
     assert_eq!(agent.code("localhost", A), ResponseCode::Refused);
 }
 
@@ -230,7 +271,8 @@ fn a_registered_instance_has_a_node_a_weight_and_reverse_records() {
         let meta = json!({ "tags": ["v1.2"], "consul-registration": details });
         at_server(port, "PUT", "cp/groups/web/members/10.0.0.1:80", &json!({ "meta": meta }));
     };
-    let wait_node = |code| until("the node has changed", || agent.code("db1.eu.node.quorate", A) == code);
+    let wait_node =
+        |code| until("the node has changed", || agent.code("db1.eu.node.quorate", A) == code);
     join(port, "cp", "six", &["[::1]:80"], &[]);
     register("DB1.eu");
     wait_node(ResponseCode::NoError);
@@ -259,8 +301,12 @@ fn names_come_from_the_mode_of_keys_when_services_have_another() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let agent = Agent::start(&[port], &["--service-mode", "ap"]);
-    until("the copy of the names is current", || agent.code("db.name.quorate", SRV) == ResponseCode::NXDomain);
+    until("the copy of the names is current", || {
+        agent.code("db.name.quorate", SRV) == ResponseCode::NXDomain
+    });
     at_server(port, "PUT", "ap/names/db", &json!({ "owner": "10.0.0.1" }));
     at_server(port, "PUT", "cp/names/db", &json!({ "owner": "10.0.0.2" }));
-    until("the name has its owner in cp", || data(&agent.ask("db.name.quorate", A).answers) == ["10.0.0.2"]);
+    until("the name has its owner in cp", || {
+        data(&agent.ask("db.name.quorate", A).answers) == ["10.0.0.2"]
+    });
 }

@@ -34,14 +34,19 @@ fn survive_floods(connections: usize, unread_responses: usize) {
     }
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
-    let agent = Agent::spawn(command(&[port], &["--timeout-ms", "5000"]).env("QUORATE_MEMORY", "64MiB"));
+    let agent =
+        Agent::spawn(command(&[port], &["--timeout-ms", "5000"]).env("QUORATE_MEMORY", "64MiB"));
     put_keys(&agent, port, "cp", 16_000, (0..70).map(|at| format!("big/{at}")));
     let meta = json!({ "text": "x".repeat(16_000) });
     apply_all(
         port,
         "cp",
         30,
-        (1..=70).map(|at| json!({ "join": { "group": "big", "member": format!("10.0.0.1:{at}"), "meta": meta } })),
+        (1..=70).map(|at| {
+            json!({
+                "join": { "group": "big", "member": format!("10.0.0.1:{at}"), "meta": meta },
+            })
+        }),
     );
     join(port, "cp", "web", &["10.0.0.1:80"], &[]);
     agent.wait_members("web", &["10.0.0.1:80"]);
@@ -51,13 +56,24 @@ fn survive_floods(connections: usize, unread_responses: usize) {
     let padding = "x".repeat(15_000);
     let unchanged = index(&agent.get("/v1/catalog/services"));
     let get = |path: &str| format!("GET /v1/{path} HTTP/1.1\r\nA: {padding}\r\n\r\n");
-    let put = format!("PUT /v1/kv/a HTTP/1.1\r\nA: {padding}\r\nContent-Length: 16000\r\n\r\n{padding}");
+    let put =
+        format!("PUT /v1/kv/a HTTP/1.1\r\nA: {padding}\r\nContent-Length: 16000\r\n\r\n{padding}");
     for (name, address, count, bytes) in [
         ("silent connections", agent.consul, connections, String::new()),
         ("unfinished heads", agent.consul, connections, format!("GET / HTTP/1.1\r\nA: {padding}")),
         ("unfinished bodies", agent.consul, connections, put),
-        ("unfinished DNS queries", agent.dns, connections, format!("\x1f\x7f{}", &padding[..8_000])),
-        ("blocking queries", agent.consul, connections, get(&format!("catalog/services?index={unchanged}"))),
+        (
+            "unfinished DNS queries",
+            agent.dns,
+            connections,
+            format!("\x1f\x7f{}", &padding[..8_000]),
+        ),
+        (
+            "blocking queries",
+            agent.consul,
+            connections,
+            get(&format!("catalog/services?index={unchanged}")),
+        ),
         ("unread keys", agent.consul, unread_responses, get("kv/big/?recurse")),
         ("unread services", agent.consul, unread_responses, get("health/service/big")),
     ] {
@@ -67,11 +83,19 @@ fn survive_floods(connections: usize, unread_responses: usize) {
 
         assert_eq!(agent.get("/livez").status, 200, "{name}");
         assert_eq!(agent.records("web.service.quorate", RecordType::A), ["10.0.0.1"], "{name}");
-        assert_eq!(agent.by_tcp(&[query("web.service.quorate", RecordType::A)])[0].answers.len(), 1, "{name}");
+        assert_eq!(
+            agent.by_tcp(&[query("web.service.quorate", RecordType::A)])[0].answers.len(),
+            1,
+            "{name}"
+        );
         assert!(agent.write("PUT /v1/kv/honest", name));
         assert_eq!(waiting.answer().body, name);
         if name.starts_with("unread") {
-            assert_eq!(agent.get("/v1/kv/big/?recurse").json().as_array().unwrap().len(), 70, "{name}");
+            assert_eq!(
+                agent.get("/v1/kv/big/?recurse").json().as_array().unwrap().len(),
+                70,
+                "{name}"
+            );
             assert_eq!(agent.members("big").unwrap().len(), 70, "{name}");
         }
 

@@ -48,7 +48,13 @@ fn mutate(random: &mut StdRng, valid: &[u8]) -> Vec<u8> {
         let (end, new) = match random.random_range(0..6) {
             0 => (to, Vec::new()),
             1 => (to, (from..to).map(|_| random.random()).collect()),
-            2 => (to, bytes[from..to].iter().map(|byte| byte ^ (1 << random.random_range(0..8))).collect()),
+            2 => (
+                to,
+                bytes[from..to]
+                    .iter()
+                    .map(|byte| byte ^ (1 << random.random_range(0..8)))
+                    .collect(),
+            ),
             3 => (to, bytes[from..to].repeat(random.random_range(2..100))),
             _ => (from, PIECES.choose(random).unwrap().as_bytes().to_vec()),
         };
@@ -117,7 +123,9 @@ fn no_bytes_at_the_dns_port_break_the_agent() {
             if buffer.starts_with(&marker[..2]) {
                 break;
             }
-            answers.push(Message::from_vec(&buffer[..len]).unwrap_or_else(|why| panic!("{why}: {bytes:?}")));
+            answers.push(
+                Message::from_vec(&buffer[..len]).unwrap_or_else(|why| panic!("{why}: {bytes:?}")),
+            );
         }
         // Answering a response could begin a loop between two servers.
         let is_query = bytes.len() >= 12 && bytes[2] & 0x80 == 0;
@@ -127,7 +135,11 @@ fn no_bytes_at_the_dns_port_break_the_agent() {
             codes.insert(u16::from(answer.metadata.response_code));
         }
         if round % 20 == 0 {
-            exchange(agent.dns, &[framed(&bytes), mutate(&mut random, &framed(original))].concat(), true);
+            exchange(
+                agent.dns,
+                &[framed(&bytes), mutate(&mut random, &framed(original))].concat(),
+                true,
+            );
         }
     }
     assert!(codes.is_superset(&[0, 1, 3, 4, 5].into()), "the changes reach too little: {codes:?}");
@@ -139,8 +151,12 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
     let (nodes, agent) = node_and_agent(&[]);
     join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80"], &["blue"]);
     agent.wait_members("web", &["10.0.0.1:80"]);
-    let settings = r#"{"TTL":"1m30.5s","LockDelay":15,"Behavior":"delete","Checks":["serfHealth"]}"#;
-    let service = r#"{"Name":"a","Address":"::1","Port":1,"Meta":{"a":"b"},"Check":{"TTL":"9h","OutputMaxSize":1}}"#;
+    let settings =
+        r#"{"TTL":"1m30.5s","LockDelay":15,"Behavior":"delete","Checks":["serfHealth"]}"#;
+    let service = concat!(
+        r#"{"Name":"a","Address":"::1","Port":1,"Meta":{"a":"b"},"#,
+        r#""Check":{"TTL":"9h","OutputMaxSize":1}}"#,
+    );
     let session = "01234567-89ab-cdef-0123-7fffffffffff";
     let valid = [
         ("GET", "health/service/web?tag=blue&passing&dc=dc1".to_owned(), ""),
@@ -167,13 +183,17 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
         let breaks_frame = random.random_ratio(1, 5);
         let part = if !body.is_empty() && random.random() { &mut body } else { &mut path };
         *part = mutate(&mut random, part);
-        let headers = format!(" HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+        let headers = format!(
+            " HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
         let mut request = [method.as_bytes(), b" /v1/", &path, headers.as_bytes(), &body].concat();
         if breaks_frame {
             request = mutate(&mut random, &request);
         }
         // The agent would wait for the rest of a broken request.
-        let answer = String::from_utf8_lossy(&exchange(agent.consul, &request, breaks_frame)).into_owned();
+        let answer =
+            String::from_utf8_lossy(&exchange(agent.consul, &request, breaks_frame)).into_owned();
         if !breaks_frame {
             let context = format!("{} gets {answer:?}", request.escape_ascii());
             let (head, body) = answer.split_once("\r\n\r\n").expect(&context);
@@ -184,6 +204,9 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
             statuses.insert(status);
         }
     }
-    assert!(statuses.is_superset(&[200, 400, 404, 501].into()), "the changes reach too little: {statuses:?}");
+    assert!(
+        statuses.is_superset(&[200, 400, 404, 501].into()),
+        "the changes reach too little: {statuses:?}"
+    );
     assert_still_serves(&agent);
 }

@@ -9,7 +9,9 @@ use test_support::certificates::Authority;
 use test_support::temporary;
 
 use super::relay::{Relay, RelayFault};
-use super::support::{Agent, Credential, GuardedNode, MODES, assert_error, at_server, index, node_and_agent};
+use super::support::{
+    Agent, Credential, GuardedNode, MODES, assert_error, at_server, index, node_and_agent,
+};
 use crate::nodes::Nodes;
 use crate::security::SingleNode;
 
@@ -32,16 +34,22 @@ fn a_key_keeps_its_bytes_and_flags_and_cas_compares_its_index() {
         let absent = agent.get("/v1/kv/a");
         assert!(absent.status == 404 && index(&absent) > 0);
         for value in [&b""[..], b"\xff\0\n", "ä\"".as_bytes(), &[b'x'; 16_000], &[0; 12_000]] {
-            let put = agent.send(&format!("PUT /v1/kv/a%20b/c?flags={}", u64::MAX), "", value).answer();
+            let put =
+                agent.send(&format!("PUT /v1/kv/a%20b/c?flags={}", u64::MAX), "", value).answer();
             assert_eq!(put.body, "true");
             let pair = &agent.get("/v1/kv/a%20b/c").json()[0];
-            let expected = json!(["a b/c", (!value.is_empty()).then(|| BASE64.encode(value)), u64::MAX]);
+            let expected =
+                json!(["a b/c", (!value.is_empty()).then(|| BASE64.encode(value)), u64::MAX]);
             assert_eq!(json!([pair["Key"], pair["Value"], pair["Flags"]]), expected);
         }
 
-        assert!(!agent.write("PUT /v1/kv/a?cas=2", "one") && agent.write("PUT /v1/kv/a?cas=0", "one"));
+        assert!(
+            !agent.write("PUT /v1/kv/a?cas=2", "one") && agent.write("PUT /v1/kv/a?cas=0", "one")
+        );
         let first = modify_index(&agent, "a");
-        assert!(!agent.write("PUT /v1/kv/a?cas=0", "one") && !agent.write("DELETE /v1/kv/a?cas=0", ""));
+        assert!(
+            !agent.write("PUT /v1/kv/a?cas=0", "one") && !agent.write("DELETE /v1/kv/a?cas=0", "")
+        );
         assert!(agent.write("PUT /v1/kv/a", "one"));
         assert_eq!(modify_index(&agent, "a"), first, "the same value is no change");
         assert!(agent.write(&format!("PUT /v1/kv/a?cas={first}"), "two"));
@@ -67,7 +75,11 @@ fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read() {
 
     // More than one page of names that no agent has written.
     for batch in 0..2 {
-        let register = |at| json!({ "register": { "name": format!("job/{batch}-{at}"), "owner": "worker-7" } });
+        let register = |at| {
+            json!({
+                "register": { "name": format!("job/{batch}-{at}"), "owner": "worker-7" },
+            })
+        };
         at_server(
             port,
             "POST",
@@ -80,7 +92,10 @@ fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read() {
         assert_error(&agent.call(call, ""), 409, "quorate unregister");
     }
     assert_eq!(agent.value("job/0-0").unwrap(), "worker-7");
-    assert_eq!(at_server(port, "GET", "cp/names/apple", &Value::Null)["meta"], json!({ "value": "apple" }));
+    assert_eq!(
+        at_server(port, "GET", "cp/names/apple", &Value::Null)["meta"],
+        json!({ "value": "apple" })
+    );
 
     assert!(agent.write("DELETE /v1/kv/app/?recurse", ""));
     assert_eq!(agent.get("/v1/kv/app/?recurse").status, 404);
@@ -96,12 +111,19 @@ fn a_cas_that_is_overtaken_after_its_read_changes_nothing() {
         let slow = Agent::start(&[relay.port], &flags);
         let fast = Agent::start(&[nodes.http_port(0)], &flags);
         // In the last two cases the key has its old value again, and only its index differs.
-        for (method, values) in
-            [("DELETE", &["new"][..]), ("PUT", &["new"]), ("DELETE", &["new", "old"]), ("PUT", &["new", "old"])]
-        {
+        for (method, values) in [
+            ("DELETE", &["new"][..]),
+            ("PUT", &["new"]),
+            ("DELETE", &["new", "old"]),
+            ("PUT", &["new", "old"]),
+        ] {
             assert!(fast.write("PUT /v1/kv/a", "old"));
             relay.set(RelayFault::HoldNextCommand);
-            let stale = slow.send(&format!("{method} /v1/kv/a?cas={}", modify_index(&fast, "a")), "", b"stale");
+            let stale = slow.send(
+                &format!("{method} /v1/kv/a?cas={}", modify_index(&fast, "a")),
+                "",
+                b"stale",
+            );
             relay.wait_for(RelayFault::Holding);
             assert!(values.iter().all(|value| fast.write("PUT /v1/kv/a", value)));
             relay.set(RelayFault::None);
@@ -114,7 +136,10 @@ fn a_cas_that_is_overtaken_after_its_read_changes_nothing() {
         relay.wait_for(RelayFault::Holding);
         assert!(fast.write("PUT /v1/kv/a", "new"));
         relay.set(RelayFault::None);
-        assert_eq!((plain.answer().body, fast.value("a").unwrap()), ("true".to_owned(), "last".to_owned()));
+        assert_eq!(
+            (plain.answer().body, fast.value("a").unwrap()),
+            ("true".to_owned(), "last".to_owned())
+        );
     }
 }
 
@@ -147,7 +172,8 @@ fn a_blocking_read_ends_when_its_own_keys_change() {
     for flags in [["--mode", "cp"], ["--mode", "ap"], ["--prefix", "other"]] {
         let agent = Agent::start(&[nodes.http_port(0)], &flags);
         let paths = ["/v1/kv/app/a", "/v1/kv/app/?recurse"];
-        for (call, value, status) in [("PUT", "one", 200), ("PUT", "two", 200), ("DELETE", "", 404)] {
+        for (call, value, status) in [("PUT", "one", 200), ("PUT", "two", 200), ("DELETE", "", 404)]
+        {
             let before = paths.map(|path| index(&agent.get(path)));
             let waiting = paths.map(|path| agent.block(path, "5m"));
             agent.wait_blocking(2);
@@ -158,7 +184,10 @@ fn a_blocking_read_ends_when_its_own_keys_change() {
             assert!(agent.write(&format!("{call} /v1/kv/app/a"), value));
             for (pending, before) in waiting.into_iter().zip(before) {
                 let answer = pending.answer();
-                assert!(answer.status == status && index(&answer) > before, "{flags:?} {before}: {answer:?}");
+                assert!(
+                    answer.status == status && index(&answer) > before,
+                    "{flags:?} {before}: {answer:?}"
+                );
                 assert!(answer.body.contains(&BASE64.encode(value.as_bytes())));
             }
         }
@@ -214,7 +243,9 @@ fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agen
     let agent = node.agent(&own, &[]);
     let by = |credential: &Credential, call: &str| {
         let body = if call.contains("create") { r#"{"TTL":"1m"}"# } else { "value" };
-        agent.send(call, &format!("X-Consul-Token: {}\r\n", credential.token), body.as_bytes()).answer()
+        agent
+            .send(call, &format!("X-Consul-Token: {}\r\n", credential.token), body.as_bytes())
+            .answer()
     };
     for key in ["secret", "shared/a"] {
         assert_eq!(by(&own, &format!("PUT /v1/kv/{key}")).body, "true");
@@ -235,16 +266,25 @@ fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agen
         format!("GET /v1/session/info/{session}?pretty"),
     ];
     for call in &foreign {
-        for answer in [agent.call(call, ""), agent.call(&format!("{call}&token=wrong"), ""), by(&team, call)] {
+        for answer in
+            [agent.call(call, ""), agent.call(&format!("{call}&token=wrong"), ""), by(&team, call)]
+        {
             assert_error(&answer, 403, "Permission denied");
         }
     }
     assert_error(&agent.get("/v1/kv/?recurse"), 403, "Permission denied");
-    assert_error(&agent.call("PUT /v1/session/create", r#"{"TTL":"1m"}"#), 403, "Permission denied");
+    assert_error(
+        &agent.call("PUT /v1/session/create", r#"{"TTL":"1m"}"#),
+        403,
+        "Permission denied",
+    );
 
     assert!(agent.write(&format!("PUT /v1/kv/team/a?token={}", team.token), ""));
     let bearer = format!("Authorization: Bearer {}\r\n", team.token);
-    assert_eq!(agent.send("GET /v1/kv/?keys", &bearer, b"").answer().json(), json!(["shared/a", "team/a"]));
+    assert_eq!(
+        agent.send("GET /v1/kv/?keys", &bearer, b"").answer().json(),
+        json!(["shared/a", "team/a"])
+    );
     assert!(!agent.log().contains(&team.token) && !agent.log().contains(&own.token));
 }
 
@@ -253,12 +293,15 @@ fn callers_do_not_write_under_the_certificate_of_the_agent() {
     let dir = temporary();
     let authority = Authority::new();
     let ca = authority.file(dir.path(), "ca").display().to_string();
-    let [server, own] = ["server", "own"].map(|file| authority.issue(dir.path(), file, "localhost"));
+    let [server, own] =
+        ["server", "own"].map(|file| authority.issue(dir.path(), file, "localhost"));
     let flags = ["--tls-cert", &server.cert, "--tls-key", &server.key, "--tls-client-ca", &ca];
     let node = SingleNode::start(dir, &flags);
     let url = format!("https://localhost:{}", node.port);
-    let agent =
-        Agent::start(&[], &["--endpoints", &url, "--tls-roots", &ca, "--tls-cert", &own.cert, "--tls-key", &own.key]);
+    let agent = Agent::start(
+        &[],
+        &["--endpoints", &url, "--tls-roots", &ca, "--tls-cert", &own.cert, "--tls-key", &own.key],
+    );
     agent.wait_current(true);
     for call in [
         "PUT /v1/kv/a",

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 use test_support::until;
 
 use super::relay::Relay;
-use super::support::{Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, index, put_keys};
+use super::support::{
+    Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, index, put_keys,
+};
 use crate::nodes::Nodes;
 
 #[test]
@@ -26,13 +28,21 @@ fn an_idle_blocking_query_transfers_no_value_while_other_keys_change() {
 
         let (stop, stopped) = channel::<()>();
         let writer = thread::spawn(move || {
-            while stopped.recv_timeout(Duration::from_millis(50)) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(Duration::from_millis(50)) == Err(RecvTimeoutError::Timeout)
+            {
                 let owner = rand::random::<u64>().to_string();
-                at_server(port, "PUT", &format!("{mode}/names/apple?takeover=true"), &json!({ "owner": owner }));
+                at_server(
+                    port,
+                    "PUT",
+                    &format!("{mode}/names/apple?takeover=true"),
+                    &json!({ "owner": owner }),
+                );
             }
         });
         // A query for one key begins with a read, so the first rounds may contain a value.
-        until("three rounds of confirmations carry no value", || relay.bytes_during(3 * paths.len()) < VALUE_LEN);
+        until("three rounds of confirmations carry no value", || {
+            relay.bytes_during(3 * paths.len()) < VALUE_LEN
+        });
         drop(stop);
         writer.join().unwrap();
 
@@ -76,9 +86,12 @@ fn list_and_delete(count: usize, value_len: usize) {
     let nodes = Nodes::start(1, &["--memory", "1GiB"]);
     let port = nodes.http_port(0);
     for mode in MODES {
-        let agent =
-            Agent::spawn(command(&[port], &["--mode", mode, "--timeout-ms", "5000"]).env("QUORATE_MEMORY", "64MiB"));
-        let keys = (0..count).map(|at| format!("big/{}/{at:030}", at * 2 / count)).collect::<Vec<_>>();
+        let agent = Agent::spawn(
+            command(&[port], &["--mode", mode, "--timeout-ms", "5000"])
+                .env("QUORATE_MEMORY", "64MiB"),
+        );
+        let keys =
+            (0..count).map(|at| format!("big/{}/{at:030}", at * 2 / count)).collect::<Vec<_>>();
         put_keys(&agent, port, mode, value_len, keys.iter().cloned());
 
         let folders = agent.get("/v1/kv/big/?keys&separator=/&pretty");

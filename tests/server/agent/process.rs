@@ -59,7 +59,9 @@ fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
         let response = agent.call(call, "");
         assert_eq!((response.status, response.header("Location")), (status, Some(location)));
     }
-    let with = |header: &str| agent.send("GET /v1/catalog/services", &format!("{header}\r\n"), b"").answer();
+    let with = |header: &str| {
+        agent.send("GET /v1/catalog/services", &format!("{header}\r\n"), b"").answer()
+    };
     assert_error(&with("X-Consul-Namespace: team"), 400, "X-Consul-Namespace");
     assert_error(&with("Host: evil.example.com:8500"), 403, "--allow-host evil.example.com");
     assert_eq!(with("Host: agent.example.com:8500").status, 200);
@@ -96,7 +98,10 @@ fn an_agent_lives_before_its_servers_and_is_ready_once_it_has_a_copy() {
     }
     // Probes and scrapes may know the machine by any name.
     for path in ["/livez", "/readyz", "/metrics"] {
-        assert_eq!(agent.send(&format!("GET {path}"), "Host: a.example.com\r\n", b"").answer().status, 200);
+        assert_eq!(
+            agent.send(&format!("GET {path}"), "Host: a.example.com\r\n", b"").answer().status,
+            200
+        );
     }
 }
 
@@ -104,7 +109,8 @@ fn an_agent_lives_before_its_servers_and_is_ready_once_it_has_a_copy() {
 fn an_agent_that_cannot_start_says_which_flag_to_change() {
     let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let [tcp_taken, udp_taken] = [tcp.local_addr(), udp.local_addr()].map(|address| address.unwrap().to_string());
+    let [tcp_taken, udp_taken] =
+        [tcp.local_addr(), udp.local_addr()].map(|address| address.unwrap().to_string());
     for (flags, code, text) in [
         (&["--consul", &tcp_taken][..], 3, "pass --consul off"),
         (&["--dns", &tcp_taken], 3, "pass --dns off"),
@@ -117,7 +123,10 @@ fn an_agent_that_cannot_start_says_which_flag_to_change() {
         (&["--credential-file", "/no/such/file"], 64, "/no/such/file"),
     ] {
         let output = command(&[1], flags).output().unwrap();
-        assert!(output.status.code() == Some(code) && stderr(&output).contains(text), "{flags:?}: {output:?}");
+        assert!(
+            output.status.code() == Some(code) && stderr(&output).contains(text),
+            "{flags:?}: {output:?}"
+        );
         assert!(output.stdout.is_empty());
     }
     for (off, on) in [("dns", "consul"), ("consul", "dns")] {
@@ -154,7 +163,10 @@ fn beside_dev_an_agent_needs_no_endpoints_and_its_default_ports_are_consuls_on_l
     agent.wait_members("web", &["10.0.0.1:80"]);
     let help = String::from_utf8(quorate(&["agent", "--help"]).stdout).unwrap();
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(help.contains("[default: 127.0.0.1:8600]") && help.contains("[default: 127.0.0.1:8500]"), "{help}");
+    assert!(
+        help.contains("[default: 127.0.0.1:8600]") && help.contains("[default: 127.0.0.1:8500]"),
+        "{help}"
+    );
 }
 
 #[test]
@@ -163,7 +175,8 @@ fn an_agent_with_a_cluster_id_uses_only_that_cluster() {
     let other = Nodes::start(1, &[]);
     let flags = ["--cluster-id", &cluster_id(&own)];
     join(own.http_port(0), "cp", "web", &["10.0.0.1:80"], &[]);
-    Agent::start(&[other.http_port(0), own.http_port(0)], &flags).wait_members("web", &["10.0.0.1:80"]);
+    Agent::start(&[other.http_port(0), own.http_port(0)], &flags)
+        .wait_members("web", &["10.0.0.1:80"]);
 
     let misdirected = Agent::start(&[other.http_port(0)], &flags);
     until("/readyz gives advice", || misdirected.get("/readyz").body.contains("--cluster-id"));

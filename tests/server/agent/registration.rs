@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 use test_support::certificates::Authority;
 use test_support::{temporary, until};
 
-use super::support::{Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, node_and_agent, web};
+use super::support::{
+    Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, node_and_agent, web,
+};
 use crate::health_endpoint::HealthEndpoint;
 use crate::nodes::{free_port, http};
 use crate::security::SingleNode;
@@ -17,10 +19,22 @@ const REGISTER: &str = "PUT /v1/agent/service/register";
 #[test]
 fn a_service_is_a_member_while_no_check_is_critical() {
     for mode in MODES {
-        let (nodes, agent) = node_and_agent(&["--service-mode", mode, "--advertise", "fd00::1", "--node-name", "n1"]);
+        let (nodes, agent) = node_and_agent(&[
+            "--service-mode",
+            mode,
+            "--advertise",
+            "fd00::1",
+            "--node-name",
+            "n1",
+        ]);
         let meta = json!({ "rack": "b2", "tags": "mine" });
         let service = json!({
-            "name": "web", "id": "shop/a:1", "port": 80, "tags": ["blue"], "meta": meta, "Connect": null,
+            "name": "web",
+            "id": "shop/a:1",
+            "port": 80,
+            "tags": ["blue"],
+            "meta": meta,
+            "Connect": null,
             "tagged_addresses": { "grpc": { "address": "grpc://a:9", "port": 9 } },
             "checks": [{ "ttl": "1h", "GRPCUseTLS": false }],
         });
@@ -43,25 +57,46 @@ fn a_service_is_a_member_while_no_check_is_critical() {
             // There is no wait, because the catalog has to show a change that was acknowledged.
             assert_eq!(agent.members("web?passing=false").unwrap().len(), listed, "{mode} {path}");
             assert_eq!(agent.members("web?passing").unwrap().len(), passing, "{mode} {path}");
-            assert_eq!(agent.get("/v1/agent/health/service/id/shop/a:1").status, status, "{mode} {path}");
+            assert_eq!(
+                agent.get("/v1/agent/health/service/id/shop/a:1").status,
+                status,
+                "{mode} {path}"
+            );
             assert_eq!(agent.get("/v1/agent/services").json()["shop/a:1"]["Meta"], meta);
         }
 
         let entry = &agent.get("/v1/catalog/service/web").json()[0];
-        let shown = ["Node", "Address", "ServiceID", "ServiceAddress", "ServiceMeta"].map(|field| &entry[field]);
+        let shown = ["Node", "Address", "ServiceID", "ServiceAddress", "ServiceMeta"]
+            .map(|field| &entry[field]);
         assert_eq!(json!(shown), json!(["n1", "fd00::1", "shop/a:1", "", meta]));
-        assert_eq!(entry["ServiceTaggedAddresses"], json!({ "grpc": { "Address": "grpc://a:9", "Port": 9 } }));
+        assert_eq!(
+            entry["ServiceTaggedAddresses"],
+            json!({ "grpc": { "Address": "grpc://a:9", "Port": 9 } })
+        );
         assert_eq!(agent.records("blue.web.service.quorate", RecordType::AAAA), ["fd00::1"]);
-        let members = at_server(nodes.http_port(0), "GET", &format!("{mode}/groups/web/members"), &Value::Null);
+        let members = at_server(
+            nodes.http_port(0),
+            "GET",
+            &format!("{mode}/groups/web/members"),
+            &Value::Null,
+        );
         assert_eq!(members["members"][0]["member"], "[fd00::1]:80");
 
         let hash = agent.get("/v1/agent/service/shop/a:1").json()["ContentHash"].take();
-        let blocked = agent.send(&format!("GET /v1/agent/service/shop/a:1?hash={}", hash.as_str().unwrap()), "", b"");
+        let blocked = agent.send(
+            &format!("GET /v1/agent/service/shop/a:1?hash={}", hash.as_str().unwrap()),
+            "",
+            b"",
+        );
         agent.wait_blocking(1);
         agent.put("service/deregister/shop/a:1", &Value::Null);
         assert_eq!(blocked.answer().status, 404);
         assert_eq!(agent.members("web"), Ok(vec![]));
-        assert_error(&agent.call("PUT /v1/agent/check/pass/service:shop/a:1", ""), 404, "unknown check");
+        assert_error(
+            &agent.call("PUT /v1/agent/check/pass/service:shop/a:1", ""),
+            404,
+            "unknown check",
+        );
     }
 }
 
@@ -76,8 +111,10 @@ fn a_dual_stack_service_has_both_addresses_in_dns() {
 #[test]
 fn two_ids_with_one_address_are_one_member() {
     let (nodes, agent) = node_and_agent(&[]);
-    let fencing_token =
-        || at_server(nodes.http_port(0), "GET", "cp/groups/web/members/10.0.0.1:80", &Value::Null)["token"].take();
+    let fencing_token = || {
+        let path = "cp/groups/web/members/10.0.0.1:80";
+        at_server(nodes.http_port(0), "GET", path, &Value::Null)["token"].take()
+    };
     agent.put("service/register?token=old", &web("old", 80, json!({})));
     let first = fencing_token();
     agent.put("service/register?token=new", &web("new", 80, json!({})));
@@ -105,13 +142,34 @@ fn the_agent_runs_ttl_http_and_tcp_checks() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let wrong_name = format!("https://127.0.0.1:{}/livez", node.port);
     let cases = [
-        (json!({ "HTTP": healthy.url("/"), "Method": "POST", "Body": "ping", "Header": { "A": ["1"] } }), "passing"),
+        (
+            json!({
+                "HTTP": healthy.url("/"),
+                "Method": "POST",
+                "Body": "ping",
+                "Header": { "A": ["1"] },
+            }),
+            "passing",
+        ),
         (json!({ "HTTP": busy.url("/") }), "warning"),
         (json!({ "HTTP": healthy.url("/moved") }), "passing"),
         (json!({ "HTTP": broken.url("/moved") }), "critical"),
         (json!({ "HTTP": healthy.url("/moved"), "DisableRedirects": true }), "critical"),
-        (json!({ "HTTP": broken.url("/"), "FailuresBeforeWarning": 1, "FailuresBeforeCritical": 999 }), "warning"),
-        (json!({ "HTTP": format!("http://{}", silent.local_addr().unwrap()), "Timeout": "50ms" }), "critical"),
+        (
+            json!({
+                "HTTP": broken.url("/"),
+                "FailuresBeforeWarning": 1,
+                "FailuresBeforeCritical": 999,
+            }),
+            "warning",
+        ),
+        (
+            json!({
+                "HTTP": format!("http://{}", silent.local_addr().unwrap()),
+                "Timeout": "50ms",
+            }),
+            "critical",
+        ),
         (json!({ "HTTP": format!("{server}/livez") }), "passing"),
         (json!({ "HTTP": wrong_name }), "critical"),
         (json!({ "HTTP": wrong_name, "TLSSkipVerify": true }), "passing"),
@@ -123,14 +181,23 @@ fn the_agent_runs_ttl_http_and_tcp_checks() {
         check["Interval"] = json!(check["TTL"].is_null().then_some("1s"));
         check["Status"] = json!(if expected == "passing" { "critical" } else { "passing" });
         agent.put("service/register", &web(&port.to_string(), port, json!({ "Check": check })));
-        until(&format!("{check} is {expected}"), || agent.check_status(&format!("service:{port}")) == expected);
+        until(&format!("{check} is {expected}"), || {
+            agent.check_status(&format!("service:{port}")) == expected
+        });
     }
     agent.wait_members("web?passing", &["1", "10", "11", "3", "8"]);
-    assert!(["POST / ", "a: 1\r\n", "\r\n\r\nping"].iter().all(|part| healthy.requests()[0].contains(part)));
+    assert!(
+        ["POST / ", "a: 1\r\n", "\r\n\r\nping"]
+            .iter()
+            .all(|part| healthy.requests()[0].contains(part))
+    );
     assert!(!agent.get("/v1/agent/checks").body.contains("secret"));
 
     // Patroni changes the URL of its check when its role changes.
-    agent.put("service/register", &web("8", 8, json!({ "Check": { "HTTP": broken.url("/"), "Interval": "1s" } })));
+    agent.put(
+        "service/register",
+        &web("8", 8, json!({ "Check": { "HTTP": broken.url("/"), "Interval": "1s" } })),
+    );
     agent.put("service/register?replace-existing-checks", &web("4", 4, json!({})));
     healthy.set(&[503]);
     agent.wait_members("web?passing", &["10", "11", "4"]);
@@ -159,7 +226,9 @@ fn a_registration_that_cannot_work_as_in_consul_is_rejected_with_a_reason() {
 
     // An access token that has used up its room can still register again and drain.
     let large = |port: u16| web(&port.to_string(), port, json!({ "Tags": ["x".repeat(15_000)] }));
-    let rejected = (1..30).map(|port| agent.call(REGISTER, &large(port).to_string())).find(|it| it.status != 200);
+    let rejected = (1..30)
+        .map(|port| agent.call(REGISTER, &large(port).to_string()))
+        .find(|it| it.status != 200);
     assert_error(&rejected.unwrap(), 500, "--memory");
     agent.put("service/register", &large(1));
     agent.put("service/maintenance/1?enable", &Value::Null);
@@ -169,7 +238,8 @@ fn a_registration_that_cannot_work_as_in_consul_is_rejected_with_a_reason() {
 #[test]
 fn the_access_token_of_the_caller_decides_what_it_may_register_change_and_see() {
     let own = Credential::new("agent", &[], &[""]);
-    let [owner, colleague] = ["owner", "colleague"].map(|name| Credential::new(name, &[], &["web"]));
+    let [owner, colleague] =
+        ["owner", "colleague"].map(|name| Credential::new(name, &[], &["web"]));
     let other = Credential::new("other", &[], &["db"]);
     let node = GuardedNode::start(&[&own.line, &owner.line, &colleague.line, &other.line]);
     let agent = node.agent(&own, &[]);
@@ -183,7 +253,11 @@ fn the_access_token_of_the_caller_decides_what_it_may_register_change_and_see() 
             ("service/register?", web("a", 81, json!({ "Name": "db" }))),
             (
                 "service/register?",
-                web("b", 81, json!({ "Name": "db", "Check": { "CheckID": "service:a", "TTL": "1h" } })),
+                web(
+                    "b",
+                    81,
+                    json!({ "Name": "db", "Check": { "CheckID": "service:a", "TTL": "1h" } }),
+                ),
             ),
             ("check/register?", json!({ "Name": "x", "ServiceID": "a", "TTL": "1h" })),
             ("check/register?", json!({ "Name": "x", "TTL": "1h" })),
@@ -193,7 +267,8 @@ fn the_access_token_of_the_caller_decides_what_it_may_register_change_and_see() 
             ("service/maintenance/a?enable&", Value::Null),
             ("maintenance?enable&", Value::Null),
         ] {
-            let response = agent.call(&format!("PUT /v1/agent/{path}token={token}"), &body.to_string());
+            let response =
+                agent.call(&format!("PUT /v1/agent/{path}token={token}"), &body.to_string());
             assert_error(&response, 403, "Permission denied");
         }
         assert_eq!(agent.get(&format!("/v1/agent/checks?token={token}")).json(), json!({}));
@@ -211,7 +286,9 @@ fn services_and_keys_can_use_different_modes() {
     let port = nodes.http_port(0);
     agent.put("service/register", &web("a", 80, json!({})));
     assert!(agent.write("PUT /v1/kv/key", "value"));
-    let statuses = |path| MODES.map(|mode| http(port, "GET", &format!("/v1/{mode}/{path}"), "").unwrap().status);
+    let statuses = |path| {
+        MODES.map(|mode| http(port, "GET", &format!("/v1/{mode}/{path}"), "").unwrap().status)
+    };
     assert_eq!(statuses("names/key"), [200, 404]);
     assert_eq!(statuses("groups/web/members/10.0.0.1:80"), [404, 200]);
 }
@@ -222,7 +299,8 @@ fn a_service_that_stays_critical_is_deregistered() {
     let (_nodes, agent) = node_and_agent(&[]);
     let began = Instant::now();
     for (id, port, status) in [("alive", 80, "passing"), ("dead", 81, "critical")] {
-        let check = json!({ "TTL": "1h", "Status": status, "DeregisterCriticalServiceAfter": "1s" });
+        let check =
+            json!({ "TTL": "1h", "Status": status, "DeregisterCriticalServiceAfter": "1s" });
         agent.put("service/register", &web(id, port, json!({ "Check": check })));
     }
     std::thread::sleep(Duration::from_secs(50));

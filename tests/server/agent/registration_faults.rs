@@ -11,7 +11,8 @@ use test_support::{root, temporary, until};
 
 use super::relay::{Relay, RelayFault};
 use super::support::{
-    Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, index, node_and_agent, web,
+    Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, index, node_and_agent,
+    web,
 };
 use crate::doc_examples::lacks;
 use crate::health_endpoint::HealthEndpoint;
@@ -21,7 +22,12 @@ const REGISTER: &str = "PUT /v1/agent/service/register";
 
 fn leases(port: u16, mode: &str) -> Vec<Value> {
     let mut listed = at_server(port, "GET", &format!("{mode}/groups/web/members"), &Value::Null);
-    listed["members"].as_array_mut().unwrap().iter_mut().map(|member| member["lease"].take()).collect()
+    listed["members"]
+        .as_array_mut()
+        .unwrap()
+        .iter_mut()
+        .map(|member| member["lease"].take())
+        .collect()
 }
 
 /// Restarts an agent from its file, and then from a copy of it. Then watches for `time` more.
@@ -35,7 +41,10 @@ fn restart_without_a_gap(servers: usize, time: Duration) {
         let flags = ["--mode", mode, "--registrations", file.to_str().unwrap()];
         let observer = Agent::start(&[port], &["--mode", mode]);
         let mut agent = Agent::start(&[port], &flags);
-        agent.put("service/register", &web("a", 80, json!({ "Check": { "HTTP": health.url("/"), "Interval": "1s" } })));
+        agent.put(
+            "service/register",
+            &web("a", 80, json!({ "Check": { "HTTP": health.url("/"), "Interval": "1s" } })),
+        );
         agent.put("service/register", &web("b", 81, json!({ "Check": { "TTL": "1h" } })));
         agent.put("service/register", &web("drained", 82, json!({})));
         agent.put("service/maintenance/drained?enable", &Value::Null);
@@ -48,14 +57,21 @@ fn restart_without_a_gap(servers: usize, time: Duration) {
         for (round, signal) in [(1, Signal::KILL), (2, Signal::TERM)] {
             let before = leases(port, mode);
             assert_eq!(before[0], before[1], "one lease serves all services of an access token");
-            until("the lease is saved", || fs::read_to_string(&file).unwrap().contains(&before[0].to_string()));
+            until("the lease is saved", || {
+                fs::read_to_string(&file).unwrap().contains(&before[0].to_string())
+            });
             agent.signal(signal);
             agent.child.wait().unwrap();
 
             let server = [nodes.http_port(round % servers)];
             if round == 1 {
                 // This stands for a service that was deregistered just before the crash.
-                at_server(server[0], "PUT", &format!("{mode}/groups/gone/members/a:1"), &json!({ "lease": before[0] }));
+                at_server(
+                    server[0],
+                    "PUT",
+                    &format!("{mode}/groups/gone/members/a:1"),
+                    &json!({ "lease": before[0] }),
+                );
                 observer.wait_members("gone", &["a:1"]);
                 agent = Agent::start(&server, &flags);
                 observer.wait_members("gone", &[]);
@@ -63,7 +79,10 @@ fn restart_without_a_gap(servers: usize, time: Duration) {
             } else {
                 let copy = dir.path().join("copy");
                 fs::copy(&file, &copy).unwrap();
-                agent = Agent::start(&server, &["--mode", mode, "--registrations", copy.to_str().unwrap()]);
+                agent = Agent::start(
+                    &server,
+                    &["--mode", mode, "--registrations", copy.to_str().unwrap()],
+                );
                 until("a new lease has all members", || !leases(port, mode).contains(&before[0]));
             }
         }
@@ -110,7 +129,11 @@ fn a_file_that_is_in_use_damaged_or_unwritable_is_reported() {
 
     let obstacle = file.with_extension("new");
     fs::create_dir(&obstacle).unwrap();
-    assert_error(&agent.call(REGISTER, &web("b", 81, json!({})).to_string()), 500, "--registrations");
+    assert_error(
+        &agent.call(REGISTER, &web("b", 81, json!({})).to_string()),
+        500,
+        "--registrations",
+    );
     agent.wait_members("web", &["a"]);
     fs::remove_dir(obstacle).unwrap();
     agent.put("service/register", &web("b", 81, json!({})));
@@ -130,15 +153,31 @@ fn a_registration_is_synced_before_it_is_acknowledged() {
     let mut strace = Command::new("strace");
     // With -D the agent is the child of this test, and the tracer ends with it.
     strace.args(["-D", "-f", "-y", "-e", "trace=fsync,/rename,/write,sendto", "-o"]).arg(&trace);
-    strace.args([QUORATE, "agent", "--dns", "127.0.0.1:0", "--consul", "127.0.0.1:0", "--endpoints"]);
+    strace.args([
+        QUORATE,
+        "agent",
+        "--dns",
+        "127.0.0.1:0",
+        "--consul",
+        "127.0.0.1:0",
+        "--endpoints",
+    ]);
     let agent = Agent::spawn(strace.arg(format!("127.0.0.1:{}", free_port())));
     agent.put("service/register", &web("a", 80, json!({})));
 
     until("the response is traced", || fs::read_to_string(&trace).unwrap().contains("200 OK"));
     let text = fs::read_to_string(&trace).unwrap();
     let mut lines = text.lines();
-    for step in [["fsync(", ".json.new>"], ["rename", ".json\""], ["fsync(", "/quorate>"], ["HTTP/1.1", "200 OK"]] {
-        assert!(lines.any(|line| step.iter().all(|part| line.contains(part))), "{step:?} is out of order:\n{text}");
+    for step in [
+        ["fsync(", ".json.new>"],
+        ["rename", ".json\""],
+        ["fsync(", "/quorate>"],
+        ["HTTP/1.1", "200 OK"],
+    ] {
+        assert!(
+            lines.any(|line| step.iter().all(|part| line.contains(part))),
+            "{step:?} is out of order:\n{text}"
+        );
     }
 }
 
@@ -151,27 +190,46 @@ fn a_registration_is_provisional_until_a_server_has_authorised_it() {
     let file = dir.path().join("registrations");
     let flags = ["--registrations", file.to_str().unwrap(), "--memory", "64MiB"];
     let agent = node.agent(&own, &flags);
-    let register = |token: &str, body: Value| agent.call(&format!("{REGISTER}?token={token}"), &body.to_string());
+    let register = |token: &str, body: Value| {
+        agent.call(&format!("{REGISTER}?token={token}"), &body.to_string())
+    };
     assert_eq!(register(&early.token, web("a", 80, json!({}))).status, 200);
     node.nodes.kill(0);
     assert_eq!(agent.get("/v1/status/leader").json(), "");
 
     let victim = HealthEndpoint::start(200);
-    let attack = json!({ "Check": { "HTTP": victim.url("/"), "Interval": "1s", "Status": "passing" } });
+    let attack =
+        json!({ "Check": { "HTTP": victim.url("/"), "Interval": "1s", "Status": "passing" } });
     assert_error(&register("made-up", web("a", 66, attack.clone())), 500, "another access token");
-    assert_error(&agent.call("PUT /v1/agent/service/deregister/a", ""), 500, "another access token");
+    assert_error(
+        &agent.call("PUT /v1/agent/service/deregister/a", ""),
+        500,
+        "another access token",
+    );
     assert_eq!(register("made-up", web("b", 66, attack)).status, 200);
     agent.put("maintenance?enable&token=made-up", &Value::Null);
     // The made-up access token has not occupied the id.
-    assert_eq!(register(&late.token, web("b", 81, json!({ "Check": { "TTL": "1h" } }))).status, 200);
+    assert_eq!(
+        register(&late.token, web("b", 81, json!({ "Check": { "TTL": "1h" } }))).status,
+        200
+    );
     agent.put(&format!("check/pass/service:b?token={}", late.token), &Value::Null);
     assert_eq!(register(&late.token, web("c", 82, json!({ "Name": "db" }))).status, 200);
     assert_eq!(agent.metric("provisional_registrations"), Some(4));
-    assert_error(&agent.call("PUT /v1/agent/service/deregister/b", ""), 500, "another access token");
+    assert_error(
+        &agent.call("PUT /v1/agent/service/deregister/b", ""),
+        500,
+        "another access token",
+    );
     assert_error(&register(&early.token, web("a", 80, json!({ "Name": "db" }))), 500, "or name");
 
-    let mut flood = (0..30).map(|id| register(&id.to_string(), web("x", 66, json!({ "Tags": ["x".repeat(15_000)] }))));
-    assert_error(&flood.find(|response| response.status != 200).unwrap(), 500, "too many registrations");
+    let mut flood = (0..30)
+        .map(|id| register(&id.to_string(), web("x", 66, json!({ "Tags": ["x".repeat(15_000)] }))));
+    assert_error(
+        &flood.find(|response| response.status != 200).unwrap(),
+        500,
+        "too many registrations",
+    );
     assert_eq!(register(&early.token, web("a", 80, json!({ "Tags": ["new"] }))).status, 200);
     let large = json!({ "Name": "web-admin", "Tags": ["x".repeat(15_000)] });
     assert_eq!(register(&early.token, web("d", 83, large)).status, 200);
@@ -220,8 +278,14 @@ fn services_return_after_a_restart_of_all_servers_and_go_with_their_agent() {
         let restarted_at = Instant::now();
         (0..3).for_each(|at| nodes.restart(at));
         (0..3).for_each(|at| nodes.wait_ready(at));
-        until("both have a new lease", || leases(ports[0], mode).iter().filter(|it| **it != before[0]).count() == 2);
-        assert!(restarted_at.elapsed() < Duration::from_secs(15), "{mode}: {:?}", restarted_at.elapsed());
+        until("both have a new lease", || {
+            leases(ports[0], mode).iter().filter(|it| **it != before[0]).count() == 2
+        });
+        assert!(
+            restarted_at.elapsed() < Duration::from_secs(15),
+            "{mode}: {:?}",
+            restarted_at.elapsed()
+        );
         drop(agent);
         until("the lease has expired", || leases(ports[0], mode).is_empty());
     }
@@ -231,7 +295,8 @@ fn services_return_after_a_restart_of_all_servers_and_go_with_their_agent() {
 #[ignore = "long: it waits for a partition to be noticed"]
 fn a_minority_registers_services_but_grants_no_lock() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
-    let [minority, majority] = [0, 1].map(|at| Agent::start(&[nodes.http_port(at)], &["--service-mode", "ap"]));
+    let [minority, majority] =
+        [0, 1].map(|at| Agent::start(&[nodes.http_port(at)], &["--service-mode", "ap"]));
     minority.wait_current(true);
     majority.wait_current(true);
     nodes.cut_off(0);

@@ -72,7 +72,9 @@ impl Relay {
 
     #[track_caller]
     pub fn wait_for(&self, fault: RelayFault) {
-        until(&format!("the relay's fault is {fault:?}"), || *self.shared.fault.lock().unwrap() == fault);
+        until(&format!("the relay's fault is {fault:?}"), || {
+            *self.shared.fault.lock().unwrap() == fault
+        });
     }
 }
 
@@ -82,7 +84,10 @@ impl RelayState {
         thread::scope(|scope| {
             scope.spawn(|| self.copy(server, agent, |_| !loses_answer.load(Ordering::SeqCst)));
             self.copy(agent, server, |bytes| {
-                if ["PUT ", "POST ", "DELETE "].iter().any(|method| bytes.starts_with(method.as_bytes())) {
+                if ["PUT ", "POST ", "DELETE "]
+                    .iter()
+                    .any(|method| bytes.starts_with(method.as_bytes()))
+                {
                     loses_answer.store(self.on_command(), Ordering::SeqCst);
                 }
                 true

@@ -10,7 +10,10 @@ use crate::nodes::Nodes;
 
 #[track_caller]
 fn create(agent: &Agent, settings: &Value) -> String {
-    agent.call("PUT /v1/session/create", &settings.to_string()).json()["ID"].as_str().unwrap().to_owned()
+    agent.call("PUT /v1/session/create", &settings.to_string()).json()["ID"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 #[track_caller]
@@ -42,7 +45,10 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
         // Patroni makes a new session only after these two answers.
         assert_error(&other.call(&format!("PUT /v1/session/renew/{second}"), ""), 404, "not found");
         let refused = other.call(&format!("PUT /v1/kv/lock?acquire={second}"), "");
-        assert!(refused.status == 500 && refused.body.starts_with("invalid session"), "{refused:?}");
+        assert!(
+            refused.status == 500 && refused.body.starts_with("invalid session"),
+            "{refused:?}"
+        );
         assert_eq!(other.get(&format!("/v1/session/info/{second}")).json(), json!([]));
         assert!(other.write(&format!("PUT /v1/session/destroy/{second}"), ""));
     }
@@ -52,14 +58,29 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
 fn a_session_is_a_lease_of_twice_its_ttl_and_its_lock_delay_that_only_a_server_renews() {
     let (mut nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
-    let lease = |session: &str| at_server(port, "GET", &format!("cp/leases/consul-{session}"), &Value::Null);
+    let lease = |session: &str| {
+        at_server(port, "GET", &format!("cp/leases/consul-{session}"), &Value::Null)
+    };
     let left = |session: &str| lease(session)["expires_in_ms"].as_u64().unwrap();
     // As Patroni sends it.
-    let patroni = json!({ "name": "a", "checks": [], "lockdelay": "0.001s", "behavior": "delete", "ttl": "10.0s" });
-    let [short, usual] = [patroni, json!({ "TTL": "1m" })].map(|settings| create(&agent, &settings));
-    assert_eq!((&lease(&short)["ttl_ms"], &lease(&usual)["ttl_ms"]), (&json!(20_001), &json!(135_000)));
+    let patroni = json!({
+        "name": "a",
+        "checks": [],
+        "lockdelay": "0.001s",
+        "behavior": "delete",
+        "ttl": "10.0s",
+    });
+    let [short, usual] =
+        [patroni, json!({ "TTL": "1m" })].map(|settings| create(&agent, &settings));
+    assert_eq!(
+        (&lease(&short)["ttl_ms"], &lease(&usual)["ttl_ms"]),
+        (&json!(20_001), &json!(135_000))
+    );
     let info = &agent.get(&format!("/v1/session/info/{short}")).json()[0];
-    assert_eq!(json!([info["TTL"], info["LockDelay"], info["Behavior"]]), json!(["10s", 1_000_000, "delete"]));
+    assert_eq!(
+        json!([info["TTL"], info["LockDelay"], info["Behavior"]]),
+        json!(["10s", 1_000_000, "delete"])
+    );
 
     until("a second of the lease has passed", || left(&usual) < 134_000);
     let renew = format!("PUT /v1/session/renew/{usual}");
@@ -83,11 +104,18 @@ fn during_the_lock_delay_a_lock_is_shown_as_lost_and_nobody_can_take_it() {
     assert_eq!(lost.json()[0].get("Session"), None);
     assert!(began.elapsed() >= Duration::from_secs(4), "{:?}", began.elapsed());
     // The key looks free, and would end with this value in it.
-    for call in ["PUT /v1/kv/lock".to_owned(), format!("PUT /v1/kv/lock?cas={}", lost.json()[0]["ModifyIndex"])] {
+    for call in [
+        "PUT /v1/kv/lock".to_owned(),
+        format!("PUT /v1/kv/lock?cas={}", lost.json()[0]["ModifyIndex"]),
+    ] {
         assert_error(&agent.call(&call, "lost"), 500, "not applied");
     }
     assert_error(&agent.call(&format!("PUT /v1/session/renew/{lapsing}"), ""), 404, "not found");
-    assert_error(&agent.call(&format!("PUT /v1/kv/lock?acquire={lapsing}"), ""), 500, "invalid session");
+    assert_error(
+        &agent.call(&format!("PUT /v1/kv/lock?acquire={lapsing}"), ""),
+        500,
+        "invalid session",
+    );
 
     until("the next session has the lock", || acquire(&agent, &next));
     assert!(began.elapsed() >= Duration::from_secs(9), "{:?}", began.elapsed());

@@ -60,12 +60,15 @@ impl Agent {
         let dir = temporary();
         let log = dir.path().join("log");
         command.env("XDG_STATE_HOME", dir.path());
-        let mut child = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
+        let mut child =
+            command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         let printed = serde_json::from_str::<Value>(&line);
-        let printed = printed.unwrap_or_else(|_| panic!("{line}{}", fs::read_to_string(&log).unwrap()));
-        let [dns, consul] = ["dns", "consul"].map(|port| printed[port].as_str().unwrap().parse().unwrap());
+        let printed =
+            printed.unwrap_or_else(|_| panic!("{line}{}", fs::read_to_string(&log).unwrap()));
+        let [dns, consul] =
+            ["dns", "consul"].map(|port| printed[port].as_str().unwrap().parse().unwrap());
         Self { child, dns, consul, dir }
     }
 
@@ -86,7 +89,9 @@ impl Agent {
 
     #[track_caller]
     pub fn wait_current(&self, is_current: bool) {
-        until(&format!("copy_current is {is_current}"), || self.metric("copy_current") == Some(is_current.into()));
+        until(&format!("copy_current is {is_current}"), || {
+            self.metric("copy_current") == Some(is_current.into())
+        });
     }
 
     #[track_caller]
@@ -101,7 +106,10 @@ impl Agent {
     pub fn send(&self, call: &str, headers: &str, body: &[u8]) -> PendingAnswer {
         let mut socket = TcpStream::connect(self.consul).unwrap();
         socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
-        let head = format!("{call} HTTP/1.1\r\n{headers}Connection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+        let head = format!(
+            "{call} HTTP/1.1\r\n{headers}Connection: close\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
         socket.write_all(&[head.as_bytes(), body].concat()).unwrap();
         PendingAnswer(socket)
     }
@@ -117,7 +125,11 @@ impl Agent {
     /// Begins a blocking query at the index that the path has now.
     pub fn block(&self, path: &str, wait: &str) -> PendingAnswer {
         let separator = if path.contains('?') { '&' } else { '?' };
-        self.send(&format!("GET {path}{separator}index={}&wait={wait}", index(&self.get(path))), "", b"")
+        self.send(
+            &format!("GET {path}{separator}index={}&wait={wait}", index(&self.get(path))),
+            "",
+            b"",
+        )
     }
 
     /// Makes a call whose answer is `true` or `false`.
@@ -158,7 +170,9 @@ impl Agent {
 
     #[track_caller]
     pub fn wait_members(&self, service: &str, members: &[&str]) {
-        until(&format!("{service} has {members:?}"), || self.members(service).is_ok_and(|listed| listed == members));
+        until(&format!("{service} has {members:?}"), || {
+            self.members(service).is_ok_and(|listed| listed == members)
+        });
     }
 }
 
@@ -234,25 +248,43 @@ impl PendingAnswer {
         // An agent that has not read a whole body resets the connection after its answer.
         let ended = self.0.read_to_end(&mut bytes);
         let text = String::from_utf8_lossy(&bytes);
-        let (head, body) = text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {ended:?}"));
-        Answer { status: head[9..12].parse().unwrap(), head: head.to_owned(), body: body.to_owned() }
+        let (head, body) =
+            text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {ended:?}"));
+        Answer {
+            status: head[9..12].parse().unwrap(),
+            head: head.to_owned(),
+            body: body.to_owned(),
+        }
     }
 }
 
 #[track_caller]
 pub fn index(answer: &Answer) -> u64 {
-    answer.header("X-Consul-Index").unwrap_or_else(|| panic!("no index: {answer:?}")).parse().unwrap()
+    answer
+        .header("X-Consul-Index")
+        .unwrap_or_else(|| panic!("no index: {answer:?}"))
+        .parse()
+        .unwrap()
 }
 
 /// Returns the members in an answer of `health/service`.
 pub fn member_ids(answer: &Answer) -> Vec<String> {
-    answer.json().as_array().unwrap().iter().map(|it| it["Service"]["ID"].as_str().unwrap().to_owned()).collect()
+    answer
+        .json()
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["Service"]["ID"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Asserts that an answer is an error of one line with this text in it.
 #[track_caller]
 pub fn assert_error(answer: &Answer, status: u16, text: &str) {
-    assert!(answer.status == status && answer.body.contains(text) && !answer.body.contains('\n'), "{answer:?}");
+    assert!(
+        answer.status == status && answer.body.contains(text) && !answer.body.contains('\n'),
+        "{answer:?}"
+    );
 }
 
 pub fn query(name: &str, kind: RecordType) -> Message {
@@ -295,26 +327,43 @@ pub fn at_server(port: u16, method: &str, path: &str, body: &Value) -> Value {
 #[track_caller]
 pub fn apply_all(port: u16, mode: &str, batch_len: usize, commands: impl Iterator<Item = Value>) {
     for batch in commands.collect::<Vec<_>>().chunks(batch_len) {
-        at_server(port, "POST", &format!("{mode}/batch?timeout_ms=30000"), &json!({ "commands": batch }));
+        at_server(
+            port,
+            "POST",
+            &format!("{mode}/batch?timeout_ms=30000"),
+            &json!({ "commands": batch }),
+        );
     }
 }
 
 /// Writes many keys with one value. All but the first go directly to the server, which is faster.
 #[track_caller]
-pub fn put_keys(agent: &Agent, port: u16, mode: &str, value_len: usize, keys: impl Iterator<Item = String>) {
+pub fn put_keys(
+    agent: &Agent,
+    port: u16,
+    mode: &str,
+    value_len: usize,
+    keys: impl Iterator<Item = String>,
+) {
     assert!(agent.write("PUT /v1/kv/template", &"x".repeat(value_len)));
     let entry = at_server(port, "GET", &format!("{mode}/names/template"), &Value::Null);
-    let register = |name| json!({ "register": { "name": name, "owner": entry["owner"], "meta": entry["meta"] } });
+    let register = |name| {
+        json!({
+            "register": { "name": name, "owner": entry["owner"], "meta": entry["meta"] },
+        })
+    };
     apply_all(port, mode, 500_000 / (value_len + 500), keys.map(register));
 }
 
 /// Lets members join a group, all with these tags. Waits for a leader if there is none.
 #[track_caller]
 pub fn join(port: u16, mode: &str, group: &str, members: &[&str], tags: &[&str]) {
-    let join = |member| json!({ "join": { "group": group, "member": member, "meta": { "tags": tags } } });
+    let join =
+        |member| json!({ "join": { "group": group, "member": member, "meta": { "tags": tags } } });
     let body = json!({ "commands": members.iter().map(join).collect::<Vec<_>>() }).to_string();
     until(&format!("{members:?} have joined {group}"), || {
-        http(port, "POST", &format!("/v1/{mode}/batch"), &body).is_ok_and(|answer| answer.status == 200)
+        http(port, "POST", &format!("/v1/{mode}/batch"), &body)
+            .is_ok_and(|answer| answer.status == 200)
     });
 }
 
@@ -325,9 +374,12 @@ pub fn leave(port: u16, mode: &str, group: &str, member: &str) {
 
 /// Returns the body that registers an instance of `web` at 10.0.0.1, with further fields.
 pub fn web(id: &str, port: u16, mut fields: Value) -> Value {
-    for (name, value) in
-        [("Name", json!("web")), ("ID", json!(id)), ("Address", json!("10.0.0.1")), ("Port", json!(port))]
-    {
+    for (name, value) in [
+        ("Name", json!("web")),
+        ("ID", json!(id)),
+        ("Address", json!("10.0.0.1")),
+        ("Port", json!(port)),
+    ] {
         fields.as_object_mut().unwrap().entry(name).or_insert(value);
     }
     fields
@@ -342,7 +394,12 @@ pub struct Credential {
 impl Credential {
     pub fn new(name: &str, read: &[&str], write: &[&str]) -> Self {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        let rights = Rights { name: name.parse().unwrap(), read: texts(read), write: texts(write), admin: false };
+        let rights = Rights {
+            name: name.parse().unwrap(),
+            read: texts(read),
+            write: texts(write),
+            admin: false,
+        };
         let created = create_credential(&rights);
         Self { token: created.token.to_string(), line: created.line }
     }
@@ -370,7 +427,9 @@ impl GuardedNode {
     }
 
     pub fn agent(&self, credential: &Credential, flags: &[&str]) -> Agent {
-        Agent::spawn(command(&[self.nodes.http_port(0)], flags).env("QUORATE_CREDENTIAL", &credential.token))
+        Agent::spawn(
+            command(&[self.nodes.http_port(0)], flags).env("QUORATE_CREDENTIAL", &credential.token),
+        )
     }
 
     pub fn join(&self, credential: &Credential, mode: &str, group: &str, member: &str) {

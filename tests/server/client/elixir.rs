@@ -10,7 +10,8 @@ use crate::dev::{Dev, free_ports};
 use crate::nodes::{QUORATE, free_port, stderr};
 
 /// Succeeds if the client has a library for JSON.
-const HAS_JSON: &str = "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";
+const HAS_JSON: &str =
+    "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";
 
 /// Tests that cut servers run one after the other, and mostly wait. So the files are divided among
 /// this many clusters.
@@ -43,12 +44,17 @@ pub fn script(file: &str, dir: &Path) -> Command {
 fn the_elixir_client_passes_its_tests() {
     match Command::new("elixir").args(["-e", HAS_JSON]).output() {
         Err(_) => return skipped("elixir is not installed"),
-        Ok(output) if !output.status.success() => return skipped("there is neither OTP 27 nor jiffy"),
+        Ok(output) if !output.status.success() => {
+            return skipped("there is neither OTP 27 nor jiffy");
+        }
         Ok(_) => {}
     }
     let _no_browsers = BROWSERS.blocking_write();
     let port = &free_port().to_string();
-    let epmd = Command::new("epmd").args(["-address", "127.0.0.1", "-port", port]).stderr(Stdio::null()).spawn();
+    let epmd = Command::new("epmd")
+        .args(["-address", "127.0.0.1", "-port", port])
+        .stderr(Stdio::null())
+        .spawn();
     let Ok(_epmd) = epmd.map(Epmd) else { return skipped("epmd is not on the PATH") };
     std::thread::scope(|scope| {
         for partition in 1..=PARTITIONS {
@@ -80,6 +86,7 @@ fn assert_partition_passes(partition: usize, epmd_port: &str) {
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let [printed, errors] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+    let [printed, errors] =
+        [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
     assert!(output.status.success(), "{printed}\n{errors}");
 }

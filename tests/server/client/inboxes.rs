@@ -11,7 +11,8 @@ use crate::nodes::Nodes;
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_cross_nodes_and_an_inbox_outlives_its_node() {
     let mut nodes = Nodes::start(3, &[]);
-    let urls = nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect::<Vec<_>>();
+    let urls =
+        nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect::<Vec<_>>();
     let all = client(urls.iter().map(String::as_str));
     let last = client([urls[2].as_str()]);
     for mode in Mode::ALL {

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quorate_api::{EndTime, Mode, Page, Refusal};
 use quorate_client::{Call, Cause, Client, Error};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -41,9 +43,10 @@ async fn calls_are_answered_by_the_servers_that_are_left() {
         let granted = client.register("billing", "a").meta(r#"{"at":"b2"}"#).send().await.unwrap();
         assert!(granted.new);
         let refused = client.register("billing", "b").send().await.unwrap_err();
-        assert!(
-            matches!(refused.refusal(), Some(Refusal::NameTaken { current }) if current.token == granted.entry.token)
-        );
+        assert!(matches!(
+            refused.refusal(),
+            Some(Refusal::NameTaken { current }) if current.token == granted.entry.token
+        ));
         let found = client.whereis("billing").await.unwrap().unwrap();
         assert_eq!((found.holder_text(), found.meta.as_str()), ("a", r#"{"at":"b2"}"#));
         assert_eq!(client.whereis("nobody").await, Ok(None));
@@ -102,9 +105,12 @@ impl Authority {
 async fn tls_proxy(authority: &Authority, to: u16, needs_client_certificate: bool) -> u16 {
     let (certificate, key) = authority.signed("localhost", ExtendedKeyUsagePurpose::ServerAuth);
     let provider = Arc::new(ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().unwrap();
+    let builder = ServerConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let builder = if needs_client_certificate {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(authority.roots()), provider);
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(authority.roots()), provider);
         builder.with_client_cert_verifier(verifier.build().unwrap())
     } else {
         builder.with_no_client_auth()
@@ -135,7 +141,12 @@ async fn only_servers_with_a_certificate_from_the_roots_are_trusted() {
     let other_authority = Authority::new();
     let port = tls_proxy(&authority, nodes.http_port(0), false).await;
     let build = |url: String, roots: &Authority| {
-        Client::builder().endpoints([url]).tls_roots(roots.issuer.pem()).timeout(TIMEOUT).build().unwrap()
+        Client::builder()
+            .endpoints([url])
+            .tls_roots(roots.issuer.pem())
+            .timeout(TIMEOUT)
+            .build()
+            .unwrap()
     };
     let trusted = build(format!("https://localhost:{port}"), &authority);
     trusted.register("x", "a").send().await.unwrap();
@@ -145,7 +156,8 @@ async fn only_servers_with_a_certificate_from_the_roots_are_trusted() {
         build(format!("https://localhost:{port}"), &other_authority),
         build(format!("https://127.0.0.1:{port}"), &authority),
     ] {
-        let refused = untrusted.with_timeout(Duration::from_secs(1)).register("y", "a").send().await;
+        let refused =
+            untrusted.with_timeout(Duration::from_secs(1)).register("y", "a").send().await;
         assert!(is_unreachable(&refused.unwrap_err()));
     }
 

@@ -41,11 +41,16 @@ fn passes(mut tests: Command) {
 #[test]
 fn the_python_client_keeps_its_promises() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
-    let urls = nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect::<Vec<_>>();
+    let urls =
+        nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect::<Vec<_>>();
     let Some(mut tests) = python(&urls.join(",")) else { return };
     let files = fs::read_dir(tests.get_current_dir().unwrap().join("tests")).unwrap();
     let files = files.map(|file| format!("tests/{}", file.unwrap().file_name().display()));
-    tests.args(files.filter(|file| file.starts_with("tests/test_") && !AVAILABILITY.contains(&file.as_str())));
+    tests.args(
+        files.filter(|file| {
+            file.starts_with("tests/test_") && !AVAILABILITY.contains(&file.as_str())
+        }),
+    );
     passes(tests);
 }
 
@@ -68,11 +73,29 @@ fn the_python_client_shows_its_token_and_certificate() {
     let (token, line) = new_credential(&["tests", "--write", "test/"]);
     let credentials = dir.path().join("credentials");
     fs::write(&credentials, line).unwrap();
-    let flags = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--tls-client-ca", client_ca.to_str().unwrap()];
-    let node = SingleNode::start(dir, &[&flags[..], &["--credentials", credentials.to_str().unwrap()]].concat());
+    let flags = [
+        "--tls-cert",
+        &files.cert,
+        "--tls-key",
+        &files.key,
+        "--tls-client-ca",
+        client_ca.to_str().unwrap(),
+    ];
+    let node = SingleNode::start(
+        dir,
+        &[&flags[..], &["--credentials", credentials.to_str().unwrap()]].concat(),
+    );
     let Some(mut tests) = python(&format!("https://localhost:{}", node.port)) else { return };
-    tests.env("QUORATE_TLS_ROOTS", ca).env("QUORATE_TLS_CERT", &own.cert).env("QUORATE_TLS_KEY", &own.key);
-    tests.env("QUORATE_CREDENTIAL", token).args(["-k", "has_one_owner", "-k", "RegistryTest.test_a_member"]);
+    tests
+        .env("QUORATE_TLS_ROOTS", ca)
+        .env("QUORATE_TLS_CERT", &own.cert)
+        .env("QUORATE_TLS_KEY", &own.key);
+    tests.env("QUORATE_CREDENTIAL", token).args([
+        "-k",
+        "has_one_owner",
+        "-k",
+        "RegistryTest.test_a_member",
+    ]);
     tests.args(["-k", "verified_by_its_name"]);
     passes(tests);
 }

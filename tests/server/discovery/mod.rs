@@ -16,7 +16,8 @@ use super::nodes::{Nodes, http};
 
 const SERVERS: usize = 5;
 const SERVICES: usize = 20;
-const PROGRAMS: [Program; 5] = [Program::Run, Program::Python, Program::Elixir, Program::Run, Program::Python];
+const PROGRAMS: [Program; 5] =
+    [Program::Run, Program::Python, Program::Elixir, Program::Run, Program::Python];
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// Servers and services. The services end first.
@@ -54,7 +55,8 @@ impl Site {
         let start = |number: usize| {
             let program = PROGRAMS[number % PROGRAMS.len()];
             let member = format!("10.0.0.{number}:80");
-            let mut service = Service::start(program, member.clone(), ports, self.ttl, self.nodes.dir.path());
+            let mut service =
+                Service::start(program, member.clone(), ports, self.ttl, self.nodes.dir.path());
             until(&format!("{member} sees itself"), || {
                 service.assert_runs();
                 service.view().contains(&member)
@@ -74,13 +76,18 @@ impl Site {
         let answer = http(self.nodes.http_port(at), "GET", "/v1/ap/groups/web/http_sd", "").ok()?;
         assert!([200, 503].contains(&answer.status), "{answer:?}");
         let groups = (answer.status == 200).then(|| answer.json())?;
-        let targets = groups.as_array().unwrap().iter().flat_map(|group| group["targets"].as_array().unwrap());
+        let targets = groups
+            .as_array()
+            .unwrap()
+            .iter()
+            .flat_map(|group| group["targets"].as_array().unwrap());
         Some(targets.map(|target| target.as_str().unwrap().to_owned()).collect())
     }
 
     /// Returns one field of each entry in a list of the plain API.
     fn list(&self, at: usize, path: &str, field: &str) -> BTreeSet<String> {
-        let answer = http(self.nodes.http_port(at), "GET", &format!("/v1/ap/{path}"), "").unwrap().json();
+        let answer =
+            http(self.nodes.http_port(at), "GET", &format!("/v1/ap/{path}"), "").unwrap().json();
         let entries = answer[path.rsplit('/').next().unwrap()].as_array().unwrap().iter();
         entries.map(|entry| entry[field].as_str().unwrap().to_owned()).collect()
     }
@@ -89,7 +96,10 @@ impl Site {
     fn poll(&self) -> Vec<usize> {
         sleep(POLL_PERIOD);
         let answers = (0..SERVERS).filter_map(|at| Some((at, self.targets(at)?)));
-        answers.inspect(|(at, all)| assert_eq!(*all, self.members(), "at node {}", at + 1)).map(|(at, _)| at).collect()
+        answers
+            .inspect(|(at, all)| assert_eq!(*all, self.members(), "at node {}", at + 1))
+            .map(|(at, _)| at)
+            .collect()
     }
 
     /// Waits until every server and every watcher has every service, and every name is registered.
@@ -97,9 +107,13 @@ impl Site {
         let members = self.members();
         let named = self.services.iter().filter(|service| service.program == Program::Elixir);
         let names = named.map(|service| service.member.clone()).collect::<BTreeSet<_>>();
-        let is_whole = |at| self.targets(at).as_ref() == Some(&members) && self.list(at, "names", "name") == names;
+        let is_whole = |at| {
+            self.targets(at).as_ref() == Some(&members) && self.list(at, "names", "name") == names
+        };
         until("every server lists everything", || (0..SERVERS).all(is_whole));
-        until("every watcher has every service", || self.services.iter().all(|service| service.view() == members));
+        until("every watcher has every service", || {
+            self.services.iter().all(|service| service.view() == members)
+        });
         self.services.iter_mut().for_each(Service::assert_runs);
     }
 
@@ -129,11 +143,19 @@ fn a_server_that_is_cut_off_takes_no_service_away() {
     let mut polls = 0;
     while cut.elapsed() < Duration::from_secs(60) {
         let answering = site.poll();
-        assert!(answering.ends_with(&[1, 2, 3, 4]), "only {answering:?} answer after {:?}", cut.elapsed());
+        assert!(
+            answering.ends_with(&[1, 2, 3, 4]),
+            "only {answering:?} answer after {:?}",
+            cut.elapsed()
+        );
         polls += 1;
     }
     println!("{polls} polls of each server");
-    assert_eq!(site.list(0, "groups/web/members", "member"), BTreeSet::new(), "the services have moved away");
+    assert_eq!(
+        site.list(0, "groups/web/members", "member"),
+        BTreeSet::new(),
+        "the services have moved away"
+    );
     site.heal();
     site.wait_until_all_answer();
     site.assert_nobody_left();
@@ -196,7 +218,8 @@ fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
     // Every service has all endpoints in one order, and reaches those of the other side by a
     // network.
     let networks = [Network::to(&ports[2..]), Network::to(&ports[..2])];
-    let endpoints = [[&ports[..2], &networks[0].ports].concat(), [&networks[1].ports, &ports[2..]].concat()];
+    let endpoints =
+        [[&ports[..2], &networks[0].ports].concat(), [&networks[1].ports, &ports[2..]].concat()];
     let mut members = endpoints.each_ref().map(|ports| site.add(SERVICES / 2, ports));
     site.wait_until_all_are_everywhere();
     networks.iter().for_each(|network| network.set_cut(true));
@@ -205,7 +228,8 @@ fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
         members.extend(site.add(3, &endpoints[side]));
     }
     let each_side_lists_its_own = || {
-        let lists_its_own = |side: usize, at| site.list(at, "groups/web/members", "member") == members[side];
+        let lists_its_own =
+            |side: usize, at| site.list(at, "groups/web/members", "member") == members[side];
         (0..2).all(|side| sides[side].clone().all(|at| lists_its_own(side, at)))
     };
     until("each side lists its own services", each_side_lists_its_own);

@@ -31,11 +31,26 @@ pub struct Service {
 
 impl Service {
     /// Starts a service that reaches the servers at these ports.
-    pub fn start(program: Program, member: String, ports: &[u16], ttl: Duration, dir: &Path) -> Self {
+    pub fn start(
+        program: Program,
+        member: String,
+        ports: &[u16],
+        ttl: Duration,
+        dir: &Path,
+    ) -> Self {
         let mut command = match program {
             Program::Run => {
                 let mut command = Command::new(QUORATE);
-                command.args(["run", "--group", "web", "--member", &member, "--ttl", &format!("{ttl:?}"), "--"]);
+                command.args([
+                    "run",
+                    "--group",
+                    "web",
+                    "--member",
+                    &member,
+                    "--ttl",
+                    &format!("{ttl:?}"),
+                    "--",
+                ]);
                 command.args([QUORATE, "watch", "--group", "web", "--initial"]);
                 command
             }
@@ -50,7 +65,10 @@ impl Service {
         command.env("QUORATE_ENDPOINTS", urls.join(",")).env("QUORATE_MODE", "ap");
         command.env("SERVICE_MEMBER", &member).env("SERVICE_TTL", ttl.as_secs().to_string());
         let [output, errors] = ["out", "err"].map(|kind| dir.join(format!("{member}.{kind}")));
-        command.stdin(Stdio::null()).stdout(File::create(&output).unwrap()).stderr(File::create(&errors).unwrap());
+        command
+            .stdin(Stdio::null())
+            .stdout(File::create(&output).unwrap())
+            .stderr(File::create(&errors).unwrap());
         let job = Job::start(command.current_dir(root().join("tests/server/discovery")));
         Self { program, member, job, output, errors }
     }
@@ -63,7 +81,11 @@ impl Service {
             let kind = words.find(|word| ["exists", "joined", "left"].contains(word))?;
             Some((kind != "left", words.find(|word| word.contains(':'))?.to_owned()))
         };
-        output.split_inclusive('\n').filter(|line| line.ends_with('\n')).filter_map(report).collect()
+        output
+            .split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'))
+            .filter_map(report)
+            .collect()
     }
 
     /// Returns the members as the watcher knows them.
@@ -77,13 +99,23 @@ impl Service {
 
     pub fn assert_runs(&mut self) {
         let ended = self.job.0.try_wait().unwrap();
-        assert!(ended.is_none(), "{} has ended: {}", self.describe(), fs::read_to_string(&self.errors).unwrap());
+        assert!(
+            ended.is_none(),
+            "{} has ended: {}",
+            self.describe(),
+            fs::read_to_string(&self.errors).unwrap()
+        );
     }
 
     /// Asserts that the watcher has reported each member once, and never as gone.
     pub fn assert_saw_nobody_leave(&self) {
         let reports = self.reports();
-        assert_eq!(reports.len(), self.view().len(), "{} has reported {reports:?}", self.describe());
+        assert_eq!(
+            reports.len(),
+            self.view().len(),
+            "{} has reported {reports:?}",
+            self.describe()
+        );
     }
 
     fn describe(&self) -> String {

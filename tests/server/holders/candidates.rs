@@ -18,7 +18,8 @@ pub const TTL: Duration = Duration::from_secs(4);
 const RUST_CANDIDATE: &str = "holders::no_old_token_follows_a_newer_one";
 /// The worker under `lock` has a session of its own and no parent, and ignores SIGTERM.
 const WORKER: &str = r#"trap '' TERM
-    (setsid sh -c 'while echo $QUORATE_FENCING_TOKEN Lock >> "$HOLDERS_FILE"; do sleep 0.02; done' &)
+    (setsid sh -c 'while echo $QUORATE_FENCING_TOKEN Lock >> "$HOLDERS_FILE"; do
+        sleep 0.02; done' &)
     sleep 100000"#;
 const PERMIT_WORKER: &str = r#"for step in $(seq 50); do
     echo permit $QUORATE_FENCING_TOKEN $HOLDERS_WORKER >> "$HOLDERS_FILE"; sleep 0.02; done"#;
@@ -57,7 +58,8 @@ impl Candidate {
     ) -> Self {
         let network = Network::to(servers);
         let output = LogPipe::open();
-        let urls = network.ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
+        let urls =
+            network.ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
         let mut command = command(program, worker.is_some(), file.parent().unwrap());
         if let Some((recipe, number)) = worker {
             command
@@ -88,12 +90,26 @@ fn command(program: Program, runs_recipe: bool, dir: &Path) -> Command {
     match program {
         Program::Lock if runs_recipe => with(
             Path::new(QUORATE),
-            &["lock", "slots", "--limit", "2", "--ttl", &format!("{TTL:?}"), "--", "sh", "-c", PERMIT_WORKER],
+            &[
+                "lock",
+                "slots",
+                "--limit",
+                "2",
+                "--ttl",
+                &format!("{TTL:?}"),
+                "--",
+                "sh",
+                "-c",
+                PERMIT_WORKER,
+            ],
         ),
-        Program::Lock => {
-            with(Path::new(QUORATE), &["lock", "job", "--ttl", &format!("{TTL:?}"), "--", "sh", "-c", WORKER])
+        Program::Lock => with(
+            Path::new(QUORATE),
+            &["lock", "job", "--ttl", &format!("{TTL:?}"), "--", "sh", "-c", WORKER],
+        ),
+        Program::Rust => {
+            with(&std::env::current_exe().unwrap(), &["--ignored", "--exact", RUST_CANDIDATE])
         }
-        Program::Rust => with(&std::env::current_exe().unwrap(), &["--ignored", "--exact", RUST_CANDIDATE]),
         Program::Python => {
             let mut command = with(Path::new("python3"), &["-B", &format!("{script}.py")]);
             command.env("PYTHONPATH", root().join("clients/python"));
@@ -132,7 +148,8 @@ pub fn run_rust_candidate_if_asked() {
 
 fn record_work(resource: &str, token: Token) {
     let line = format!("{resource} {token} {}\n", std::env::var("HOLDERS_WORKER").unwrap());
-    let mut file = File::options().append(true).open(std::env::var("HOLDERS_FILE").unwrap()).unwrap();
+    let mut file =
+        File::options().append(true).open(std::env::var("HOLDERS_FILE").unwrap()).unwrap();
     file.write_all(line.as_bytes()).unwrap();
 }
 
@@ -154,5 +171,10 @@ async fn own_shards(client: &Client) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    Shards::new(client, "pool", "rust", 12).unwrap().ttl(TTL).run(handler, std::future::pending::<()>()).await.unwrap();
+    Shards::new(client, "pool", "rust", 12)
+        .unwrap()
+        .ttl(TTL)
+        .run(handler, std::future::pending::<()>())
+        .await
+        .unwrap();
 }

@@ -12,7 +12,10 @@ pub struct Allowance {
 
 /// Returns the token and the program of a line.
 pub fn parse(line: &str) -> (u64, &str) {
-    let parsed = line.trim_end().split_once(' ').and_then(|(token, program)| Some((token.parse().ok()?, program)));
+    let parsed = line
+        .trim_end()
+        .split_once(' ')
+        .and_then(|(token, program)| Some((token.parse().ok()?, program)));
     parsed.unwrap_or_else(|| panic!("not a token and a program: {line:?}"))
 }
 
@@ -26,11 +29,17 @@ pub fn judge(file: &str, mut allowances: Vec<Allowance>) -> Result<usize, String
         if token > newest.0 {
             newest = (token, program);
         } else if (token, program) != newest {
-            let covers = |allowance: &&mut Allowance| allowance.bytes.contains(&offset) && allowance.lines > 0;
+            let covers = |allowance: &&mut Allowance| {
+                allowance.bytes.contains(&offset) && allowance.lines > 0
+            };
             // Two programs with one token are never allowed.
             match allowances.iter_mut().find(covers).filter(|_| token < newest.0) {
                 Some(allowance) => allowance.lines -= 1,
-                None => return Err(format!("at byte {offset}, {program} works with token {token} after {newest:?}")),
+                None => {
+                    return Err(format!(
+                        "at byte {offset}, {program} works with token {token} after {newest:?}"
+                    ));
+                }
             }
             allowed += 1;
         }

@@ -86,9 +86,18 @@ impl Run {
         let file = nodes.dir.path().join("tokens");
         fs::write(&file, "").unwrap();
         let servers = (0..SERVERS).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
-        let candidates =
-            programs.iter().map(|program| Candidate::start(*program, None, &servers, &file, has_flaw)).collect();
-        Self { candidates, nodes, logs, file, allowances: Vec::new(), random: StdRng::seed_from_u64(seed) }
+        let candidates = programs
+            .iter()
+            .map(|program| Candidate::start(*program, None, &servers, &file, has_flaw))
+            .collect();
+        Self {
+            candidates,
+            nodes,
+            logs,
+            file,
+            allowances: Vec::new(),
+            random: StdRng::seed_from_u64(seed),
+        }
     }
 
     fn len(&self) -> usize {
@@ -111,10 +120,18 @@ impl Run {
         until("somebody works", || {
             self.candidates.iter_mut().for_each(Candidate::restart_if_ended);
             let text = fs::read_to_string(&self.file).unwrap();
-            let lines = text[from..].split_inclusive('\n').skip(1).filter(|line| line.ends_with('\n'));
-            found = lines.map(parse).max().filter(|(token, _)| *token > above).map(|(token, name)| {
-                (token, self.candidates.iter().position(|it| format!("{:?}", it.program) == name).unwrap())
-            });
+            let lines =
+                text[from..].split_inclusive('\n').skip(1).filter(|line| line.ends_with('\n'));
+            found =
+                lines.map(parse).max().filter(|(token, _)| *token > above).map(|(token, name)| {
+                    (
+                        token,
+                        self.candidates
+                            .iter()
+                            .position(|it| format!("{:?}", it.program) == name)
+                            .unwrap(),
+                    )
+                });
             found.is_some()
         });
         found.unwrap()
@@ -132,7 +149,9 @@ impl Run {
         let mut answer = None;
         until(&format!("{method} {path} succeeds"), || {
             let port = self.nodes.http_port(servers.next().unwrap());
-            answer = http(port, method, path, body).ok().filter(|answer| answer.status < 300 || answer.status == 404);
+            answer = http(port, method, path, body)
+                .ok()
+                .filter(|answer| answer.status < 300 || answer.status == 404);
             answer.is_some()
         });
         answer.unwrap().json()
@@ -153,8 +172,11 @@ impl Run {
         let from = self.len();
         // A worker under `lock` must end without any help from its process group.
         let is_alone = program == Program::Lock && *[true, false].choose(&mut self.random).unwrap();
-        let signal = |signal| if is_alone { holder.job.signal(signal) } else { holder.job.signal_group(signal) };
-        let forced_overlap = TTL / 3 + SLACK + if program == Program::Lock { STOP_TIMEOUT } else { Duration::ZERO };
+        let signal = |signal| {
+            if is_alone { holder.job.signal(signal) } else { holder.job.signal_group(signal) }
+        };
+        let forced_overlap =
+            TTL / 3 + SLACK + if program == Program::Lock { STOP_TIMEOUT } else { Duration::ZERO };
         match fault {
             HolderFault::Kill => {
                 signal(Signal::KILL);
@@ -201,7 +223,9 @@ impl Run {
         });
         let leader = leader.unwrap() as usize - 1;
         println!("byte {}: {fault:?} of the servers; node {} leads", self.len(), leader + 1);
-        let signal = |nodes: &Nodes, signal| kill_process(Pid::from_raw(nodes.pid(leader) as i32).unwrap(), signal);
+        let signal = |nodes: &Nodes, signal| {
+            kill_process(Pid::from_raw(nodes.pid(leader) as i32).unwrap(), signal)
+        };
         let set_faults = |at, body: &str| {
             let answer = http(self.nodes.http_port(at), "PUT", "/v1/faults", body).unwrap();
             assert_eq!(answer.status, 200, "{}", answer.body);
@@ -214,7 +238,9 @@ impl Run {
                 signal(&self.nodes, Signal::STOP).unwrap();
             }
             ServerFault::HangingDisk => set_faults(leader, r#"{"disk":{"hang":true}}"#),
-            ServerFault::SlowDisks => (0..SERVERS).for_each(|at| set_faults(at, r#"{"disk":{"sync_delay_ms":300}}"#)),
+            ServerFault::SlowDisks => {
+                (0..SERVERS).for_each(|at| set_faults(at, r#"{"disk":{"sync_delay_ms":300}}"#))
+            }
             ServerFault::KillAll => self.nodes.kill_all(),
         }
         let has_majority = !matches!(fault, ServerFault::KillAll);
@@ -231,14 +257,20 @@ impl Run {
         for (at, log) in self.logs.iter().enumerate() {
             log.unblock();
             if self.nodes.has_ended(at) {
-                assert!(matches!(fault, ServerFault::Kill | ServerFault::KillAll), "{}", log.text());
+                assert!(
+                    matches!(fault, ServerFault::Kill | ServerFault::KillAll),
+                    "{}",
+                    log.text()
+                );
                 self.nodes.restart_with_output(at, &|| log.stdio());
             }
         }
         signal(&self.nodes, Signal::CONT).unwrap();
         for at in 0..SERVERS {
             let port = self.nodes.http_port(at);
-            until("the faults end", || http(port, "DELETE", "/v1/faults", "").is_ok_and(|answer| answer.status < 300));
+            until("the faults end", || {
+                http(port, "DELETE", "/v1/faults", "").is_ok_and(|answer| answer.status < 300)
+            });
         }
         (0..SERVERS).for_each(|at| self.nodes.wait_ready(at));
     }
@@ -260,7 +292,9 @@ impl Drop for Run {
 }
 
 fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+    std::env::var(name)
+        .ok()
+        .map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
 /// Returns all faults in random order, again and again.
@@ -285,7 +319,8 @@ fn no_old_token_follows_a_newer_one() {
     println!("QUORATE_HOLDERS_SEED={seed}");
     let mut run = Run::start(&PROGRAMS, false, seed);
     // In six rounds each program meets each fault, and so do the servers.
-    let mut holder_faults = PROGRAMS.map(|program| shuffled(HOLDER_FAULTS, seed.wrapping_add(1 + program as u64)));
+    let mut holder_faults =
+        PROGRAMS.map(|program| shuffled(HOLDER_FAULTS, seed.wrapping_add(1 + program as u64)));
     let begun = Instant::now();
     for server_fault in shuffled(SERVER_FAULTS, seed).take_while(|_| begun.elapsed() < length) {
         for _ in PROGRAMS {
@@ -319,6 +354,9 @@ fn a_leader_that_never_asks_whether_it_leads_is_convicted() {
         }
         run.disturb_holder(|_| fault);
         let verdict = run.verdict();
-        assert!(verdict.as_ref().is_err_and(|why| why.contains("Python works")), "{fault:?}: {verdict:?}");
+        assert!(
+            verdict.as_ref().is_err_and(|why| why.contains("Python works")),
+            "{fault:?}: {verdict:?}"
+        );
     }
 }

@@ -18,7 +18,8 @@ use crate::doc_examples::lacks;
 
 const LIMIT: usize = 2;
 const SHARDS: usize = 12;
-const FOUR_WORKERS: [Program; 4] = [Program::Python, Program::Rust, Program::Elixir, Program::Python];
+const FOUR_WORKERS: [Program; 4] =
+    [Program::Python, Program::Rust, Program::Elixir, Program::Python];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorkerFault {
@@ -48,7 +49,9 @@ fn work_since(run: &Run, from: usize) -> Vec<Work> {
     let mut all = Vec::new();
     for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
         if offset >= from {
-            let [resource, token, worker] = Vec::from_iter(line.split_whitespace())[..] else { panic!("{line:?}") };
+            let [resource, token, worker] = Vec::from_iter(line.split_whitespace())[..] else {
+                panic!("{line:?}")
+            };
             all.push(Work {
                 offset,
                 resource: resource.to_owned(),
@@ -76,14 +79,17 @@ fn wait_for_full_use(run: &mut Run, recipe: Recipe, except: Option<usize>) {
         work.retain(|work| Some(work.worker) != except);
         match recipe {
             Recipe::Semaphore => most_holders(&work).len() >= LIMIT,
-            Recipe::Shards => BTreeSet::from_iter(work.iter().map(|work| &work.resource)).len() == SHARDS,
+            Recipe::Shards => {
+                BTreeSet::from_iter(work.iter().map(|work| &work.resource)).len() == SHARDS
+            }
         }
     });
 }
 
 /// Returns the largest set of fencing tokens that were in use at the same time.
 fn most_holders(work: &[Work]) -> BTreeSet<(u64, usize)> {
-    let last_lines = BTreeMap::from_iter(work.iter().map(|work| ((work.token, work.worker), work.offset)));
+    let last_lines =
+        BTreeMap::from_iter(work.iter().map(|work| ((work.token, work.worker), work.offset)));
     let mut holders = BTreeSet::new();
     let mut most = BTreeSet::new();
     for work in work {
@@ -106,7 +112,8 @@ struct Workers {
 impl Workers {
     /// Starts the workers in order. If there is an injected bug, the first worker has it.
     fn start(recipe: Recipe, programs: &[Program], has_bug: bool, seed: u64) -> Self {
-        let mut workers = Self { run: Run::start(&[], false, seed), recipe, excused: BTreeSet::new() };
+        let mut workers =
+            Self { run: Run::start(&[], false, seed), recipe, excused: BTreeSet::new() };
         for (number, program) in programs.iter().enumerate() {
             workers.add(*program, has_bug && number == 0);
         }
@@ -116,8 +123,15 @@ impl Workers {
     fn add(&mut self, program: Program, has_bug: bool) {
         let run = &mut self.run;
         let number = run.candidates.len();
-        let servers = Vec::from_iter((0..SERVERS).map(|at| run.nodes.http_port((at + number) % SERVERS)));
-        run.candidates.push(Candidate::start(program, Some((self.recipe, number)), &servers, &run.file, has_bug));
+        let servers =
+            Vec::from_iter((0..SERVERS).map(|at| run.nodes.http_port((at + number) % SERVERS)));
+        run.candidates.push(Candidate::start(
+            program,
+            Some((self.recipe, number)),
+            &servers,
+            &run.file,
+            has_bug,
+        ));
         self.wait_for_worker(number);
     }
 
@@ -140,7 +154,8 @@ impl Workers {
 
     /// Adds a fifth worker to four. Returns how many new fencing tokens that has caused.
     fn count_moves(&mut self, on_join: impl FnOnce(&mut Self)) -> usize {
-        let grants = |run: &Run| BTreeSet::from_iter(work_since(run, 0).iter().map(|work| work.token)).len();
+        let grants =
+            |run: &Run| BTreeSet::from_iter(work_since(run, 0).iter().map(|work| work.token)).len();
         self.wait_for_shares(&[3, 3, 3, 3]);
         let before = grants(&self.run);
         self.add(Program::Rust, false);
@@ -173,7 +188,8 @@ impl Workers {
             // A frozen handler may finish the step that it has checked. A BEAM runs for a moment.
             let mut tokens = BTreeSet::new();
             let own = work_since(&self.run, from).into_iter().filter(|work| work.worker == number);
-            let excused = own.filter(|work| tokens.insert(work.token) || program == Program::Elixir);
+            let excused =
+                own.filter(|work| tokens.insert(work.token) || program == Program::Elixir);
             self.excused.extend(excused.map(|work| work.offset));
         }
     }
@@ -182,11 +198,14 @@ impl Workers {
     fn survive_all_faults(&mut self, seed: u64) {
         let kinds = [WorkerFault::Kill, WorkerFault::Partition, WorkerFault::Pause];
         let numbers = 0..self.run.candidates.len();
-        let mut faults = Vec::from_iter(numbers.flat_map(|number| kinds.map(|kind| (number, kind))));
+        let mut faults =
+            Vec::from_iter(numbers.flat_map(|number| kinds.map(|kind| (number, kind))));
         faults.shuffle(&mut self.run.random);
         for (pair, server_fault) in faults.chunks(2).zip(shuffled(SERVER_FAULTS, seed)) {
             pair.iter().for_each(|(number, fault)| self.disturb(*number, *fault));
-            self.run.disturb_servers(server_fault, |run| wait_for(run, "somebody works", |work| !work.is_empty()));
+            self.run.disturb_servers(server_fault, |run| {
+                wait_for(run, "somebody works", |work| !work.is_empty())
+            });
             wait_for_full_use(&mut self.run, self.recipe, None);
             self.verdict().unwrap();
         }
@@ -203,12 +222,17 @@ impl Workers {
         work.retain(|work| !self.excused.contains(&work.offset));
         if self.recipe == Recipe::Semaphore {
             let holders = most_holders(&work);
-            return if holders.len() > LIMIT { Err(format!("too many holders: {holders:?}")) } else { Ok(()) };
+            return if holders.len() > LIMIT {
+                Err(format!("too many holders: {holders:?}"))
+            } else {
+                Ok(())
+            };
         }
         let mut last_by_shard = BTreeMap::new();
         for work in &work {
             if let Some(last) = last_by_shard.insert(&work.resource, work)
-                && (work.token < last.token || (work.token == last.token && work.worker != last.worker))
+                && (work.token < last.token
+                    || (work.token == last.token && work.worker != last.worker))
             {
                 return Err(format!("{work:?} comes after {last:?}"));
             }
@@ -247,8 +271,12 @@ fn each_check_of_the_recipes_detects_an_injected_bug() {
     let Some(seed) = seed() else { return };
     // The allowance for pauses must not hide a worker that never checks what it holds.
     for fault in [WorkerFault::Partition, WorkerFault::Pause] {
-        let mut workers =
-            Workers::start(Recipe::Semaphore, &[Program::Python, Program::Rust, Program::Rust], true, seed);
+        let mut workers = Workers::start(
+            Recipe::Semaphore,
+            &[Program::Python, Program::Rust, Program::Rust],
+            true,
+            seed,
+        );
         workers.disturb(0, fault);
         assert!(workers.verdict().is_err(), "the semaphore passes after {fault:?}");
 

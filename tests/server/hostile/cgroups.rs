@@ -18,15 +18,20 @@ pub struct ConfinedNodes {
 impl ConfinedNodes {
     /// Starts the nodes. Without the right to create cgroups, they only get the same budget.
     pub fn start(flags: &[&str]) -> Self {
-        let ports = (0..3).map(|_| (crate::nodes::free_port(), crate::nodes::free_port())).collect();
-        let nodes = Nodes::unstarted("127.0.0.1", ports, &[flags, &["--memory", "256MiB"]].concat());
+        let ports =
+            (0..3).map(|_| (crate::nodes::free_port(), crate::nodes::free_port())).collect();
+        let nodes =
+            Nodes::unstarted("127.0.0.1", ports, &[flags, &["--memory", "256MiB"]].concat());
         let mut confined = Self { nodes, groups: Vec::new() };
         for at in 0..3 {
             let group = create(&format!("quorate-hostile-{}", confined.nodes.http_port(at)));
             confined.groups.extend(group.clone());
             confined.nodes.restart(at);
             match group {
-                Some(group) => fs::write(group.join("cgroup.procs"), confined.nodes.pid(at).to_string()).unwrap(),
+                Some(group) => {
+                    fs::write(group.join("cgroup.procs"), confined.nodes.pid(at).to_string())
+                        .unwrap()
+                }
                 None => skipped("no cgroup can be created, so the memory of a node is not limited"),
             }
         }

@@ -40,7 +40,11 @@ async fn flood(port: u16, texts: Vec<String>, seed: u64, until: Instant) -> usiz
     let mut held = VecDeque::new();
     let mut opened = 0;
     while Instant::now() < until {
-        let source = if rng.random() { Ipv4Addr::LOCALHOST } else { Ipv4Addr::new(127, 1, rng.random(), rng.random()) };
+        let source = if rng.random() {
+            Ipv4Addr::LOCALHOST
+        } else {
+            Ipv4Addr::new(127, 1, rng.random(), rng.random())
+        };
         let text = &texts[rng.random_range(0..texts.len())];
         let open = async {
             let socket = TcpSocket::new_v4()?;
@@ -74,7 +78,8 @@ fn leak(token: &str, mode: &str, ports: &[u16], until: Instant) -> usize {
         }
         let mut post = |path: &str, body: Value| {
             let port = ports[round / 8 % ports.len()];
-            let (status, body) = call(port, token, "POST", &format!("/v1/{mode}/{path}"), &body.to_string())?;
+            let (status, body) =
+                call(port, token, "POST", &format!("/v1/{mode}/{path}"), &body.to_string())?;
             rejected += usize::from(status == 507);
             serde_json::from_str::<Value>(&body).ok().filter(|_| status < 300)
         };
@@ -84,8 +89,20 @@ fn leak(token: &str, mode: &str, ports: &[u16], until: Instant) -> usize {
         // Short entries fill the gaps that long ones leave.
         let meta = json!({"x": "x".repeat(if round % 4 < 2 { 16_000 } else { 1 })});
         let lease = if round % 2 == 0 { &Value::Null } else { &last_lease };
-        let register = |at| json!({"name": format!("leak/{round}/{at}"), "owner": "o", "meta": meta, "lease": lease});
-        post("batch", json!({"commands": Vec::from_iter((0..20).map(|at| json!({"register": register(at)})))}));
+        let register = |at| {
+            json!({
+                "name": format!("leak/{round}/{at}"),
+                "owner": "o",
+                "meta": meta,
+                "lease": lease,
+            })
+        };
+        post(
+            "batch",
+            json!({
+                "commands": Vec::from_iter((0..20).map(|at| json!({"register": register(at)}))),
+            }),
+        );
         post("names/leak%2F0%2F0/messages", json!({"message": "x".repeat(60_000)}));
     }
     rejected
@@ -124,31 +141,47 @@ impl HonestTenant<'_> {
     /// Repeats a request that is delayed. Any other failure, such as a full registry, is a panic.
     fn request(&mut self, method: &str, path: &str, body: Value) -> Value {
         let path = format!("/v1/{}/{path}", self.mode);
-        self.retry(&path, |tenant| match call(tenant.port, tenant.token, method, &path, &body.to_string())? {
-            (200 | 201, body) => serde_json::from_str(&body).ok(),
-            (429 | 503 | 504, _) => None,
-            (status, body) => panic!("{method} {path}: {status} {body}"),
+        self.retry(&path, |tenant| {
+            match call(tenant.port, tenant.token, method, &path, &body.to_string())? {
+                (200 | 201, body) => serde_json::from_str(&body).ok(),
+                (429 | 503 | 504, _) => None,
+                (status, body) => panic!("{method} {path}: {status} {body}"),
+            }
         })
     }
 
     fn watch_shows(&self, group: &str, member: &str) -> Option<()> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
-        let request = get(self.token, &format!("/v1/{}/watch?initial=true&group={group}", self.mode));
+        let request =
+            get(self.token, &format!("/v1/{}/watch?initial=true&group={group}", self.mode));
         stream.write_all(request.as_bytes()).ok()?;
         let lines = BufReader::new(stream).lines().map_while(Result::ok);
-        lines.take_while(|line| line != "event: synced").any(|line| line.contains(member)).then_some(())
+        lines
+            .take_while(|line| line != "event: synced")
+            .any(|line| line.contains(member))
+            .then_some(())
     }
 
     /// Lets one instance take a lock and join a service, and then a second one replace it.
     fn fail_over(&mut self, round: usize) {
         let key = format!("honest%2F{round}");
         for instance in ["first-instance", "second-instance"] {
-            self.retry("a probe", |tenant| call(tenant.port, "", "GET", "/readyz", "").filter(|found| found.0 == 200));
+            self.retry("a probe", |tenant| {
+                call(tenant.port, "", "GET", "/readyz", "").filter(|found| found.0 == 200)
+            });
             let created = self.request("POST", "leases", json!({"ttl_ms": 120_000}));
             let lease = created["lease"].as_str().unwrap();
-            self.request("PUT", &format!("names/{key}"), json!({"owner": instance, "lease": lease}));
-            self.request("PUT", &format!("groups/{key}/members/{instance}"), json!({"lease": lease}));
+            self.request(
+                "PUT",
+                &format!("names/{key}"),
+                json!({"owner": instance, "lease": lease}),
+            );
+            self.request(
+                "PUT",
+                &format!("groups/{key}/members/{instance}"),
+                json!({"lease": lease}),
+            );
             self.request("POST", &format!("leases/{lease}/keepalive"), json!({}));
             self.retry("a watch", |tenant| tenant.watch_shows(&key, instance));
             assert_eq!(self.request("GET", &format!("names/{key}"), json!({}))["owner"], instance);
@@ -187,30 +220,46 @@ fn no_client_takes_the_registry_away_from_an_honest_tenant() {
     let dir = temporary();
     let file = dir.path().join("credentials");
     fs::write(&file, credentials.each_ref().map(|(_, line)| line.as_str()).join("\n")).unwrap();
-    let [honest, leaking, search, powerless] = credentials.each_ref().map(|(token, _)| token.as_str());
+    let [honest, leaking, search, powerless] =
+        credentials.each_ref().map(|(token, _)| token.as_str());
     let nodes = &mut ConfinedNodes::start(&["--credentials", file.to_str().unwrap()]).nodes;
     let ports = &Vec::from_iter(nodes.ports.iter().map(|(http, _)| *http));
 
     let unread = |token| {
         let paths = ["watch", "watch?initial=true", "inbox/o", "names?limit=1000"];
-        Vec::from_iter(MODES.iter().flat_map(|mode| paths.map(|path| get(token, &format!("/v1/{mode}/{path}")))))
+        Vec::from_iter(
+            MODES
+                .iter()
+                .flat_map(|mode| paths.map(|path| get(token, &format!("/v1/{mode}/{path}")))),
+        )
     };
     let unfinished = format!("GET /livez HTTP/1.1\r\nLong: {}", "x".repeat(32_000));
-    let without_token = vec![unfinished, String::new(), get("", "/openapi.json"), get("", "/v1/names")];
+    let without_token =
+        vec![unfinished, String::new(), get("", "/openapi.json"), get("", "/v1/names")];
     let until = Instant::now() + Duration::from_secs(setting("QUORATE_HOSTILE_SECONDS", 60));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let floods = nodes.ports.iter().flat_map(|&(http, peer)| {
-        [(http, without_token.clone()), (peer, vec![String::new()]), (http, unread(powerless)), (http, unread(leaking))]
+        [
+            (http, without_token.clone()),
+            (peer, vec![String::new()]),
+            (http, unread(powerless)),
+            (http, unread(leaking)),
+        ]
     });
-    let floods = Vec::from_iter(floods.map(|(port, texts)| runtime.spawn(flood(port, texts, seed, until))));
+    let floods =
+        Vec::from_iter(floods.map(|(port, texts)| runtime.spawn(flood(port, texts, seed, until))));
 
     let is_over = &AtomicBool::new(false);
     let (rejected, tenants) = scope(|threads| {
         let rng = StdRng::seed_from_u64(seed);
-        threads.spawn(|| Caller { rng, token: search.to_owned(), ports: ports.clone(), seen: Vec::new() }.run(until));
+        threads.spawn(|| {
+            Caller { rng, token: search.to_owned(), ports: ports.clone(), seen: Vec::new() }
+                .run(until)
+        });
         threads.spawn(|| hoard_leases(powerless, ports, until));
         let leaks = MODES.map(|mode| threads.spawn(move || leak(leaking, mode, ports, until)));
-        let tenants = MODES.map(|mode| threads.spawn(move || play_honest_tenant(honest, mode, ports, is_over)));
+        let tenants = MODES
+            .map(|mode| threads.spawn(move || play_honest_tenant(honest, mode, ports, is_over)));
         let rejected = leaks.map(|leak| leak.join());
         is_over.store(true, Ordering::Relaxed);
         (rejected.map(Result::unwrap), tenants.map(|tenant| tenant.join()))
@@ -221,9 +270,16 @@ fn no_client_takes_the_registry_away_from_an_honest_tenant() {
     for at in 0..ports.len() {
         assert!(!nodes.has_ended(at), "node {} has ended; its log:\n{}", at + 1, nodes.log(at));
         assert!(!nodes.log(at).contains("panicked"), "{}", nodes.log(at));
-        println!("node {} took at most {} MiB", at + 1, crate::memory::mebibytes(nodes.pid(at), "VmHWM:"));
+        println!(
+            "node {} took at most {} MiB",
+            at + 1,
+            crate::memory::mebibytes(nodes.pid(at), "VmHWM:")
+        );
     }
     assert!(tenants.iter().all(Result::is_ok), "the honest tenant has noticed more than a delay");
     assert!(opened.iter().all(|opened| *opened > HELD_MAX), "each flood has exceeded the room");
-    assert!(rejected.iter().all(|rejected| *rejected >= REJECTED_MIN), "the leaks have filled both registries");
+    assert!(
+        rejected.iter().all(|rejected| *rejected >= REJECTED_MIN),
+        "the leaks have filled both registries"
+    );
 }

@@ -17,7 +17,10 @@ use rand::{RngExt, SeedableRng};
 use super::disk_model::{DiskModel, Survival};
 use super::recorder::{Coverage, Event, Recorder, SyncKind};
 use super::workload::Workload;
-use super::{WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_evidence, run, seeds, unstarted_nodes};
+use super::{
+    WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_evidence, run, seeds,
+    unstarted_nodes,
+};
 use crate::nodes::Nodes;
 
 /// The size of the node's disk, which is so small that the log is purged in every round.
@@ -70,7 +73,11 @@ impl TestNode {
     }
 
     /// Records one incarnation, and checks crash states of it. Returns one of those states.
-    fn run_round(&mut self, mut state: NodeState, coverage: &mut Coverage) -> Result<NodeState, String> {
+    fn run_round(
+        &mut self,
+        mut state: NodeState,
+        coverage: &mut Coverage,
+    ) -> Result<NodeState, String> {
         let events = self.record(&state, BYTES_PER_ROUND)?;
         let crashes = self.choose_crashes(&events);
         let mut next = None;
@@ -79,7 +86,8 @@ impl TestNode {
                 for number in (0..crashes.len()).filter(|number| crashes[*number] == at) {
                     let survival = Survival::draw(&mut self.random);
                     let seed = self.random.random();
-                    self.check(&state, survival, seed).map_err(|failure| format!("before {kind:?}, {failure}"))?;
+                    self.check(&state, survival, seed)
+                        .map_err(|failure| format!("before {kind:?}, {failure}"))?;
                     coverage.add(kind.clone());
                     if number == 0 {
                         next = Some(self.crash(&state, survival, seed));
@@ -99,14 +107,19 @@ impl TestNode {
         // A batch that a client has read must not disappear either.
         self.recorder.note_acknowledged(last);
         let ports = [self.nodes.http_port(0)];
-        let written = self.workload.write(&ports, last, bytes, |batch| self.recorder.note_acknowledged(batch));
+        let written = self
+            .workload
+            .write(&ports, last, bytes, |batch| self.recorder.note_acknowledged(batch));
         assert!(written > last && self.nodes.end(0).success(), "{}", self.nodes.log(0));
 
         let events = self.recorder.take_events();
         let modelled = state.after(&events).disk;
         let real = self.read_files();
         let differences = modelled.differences(&real);
-        assert!(differences.is_empty(), "the recording does not explain the content of {differences:?}");
+        assert!(
+            differences.is_empty(),
+            "the recording does not explain the content of {differences:?}"
+        );
         Ok(events)
     }
 
@@ -164,9 +177,12 @@ impl TestNode {
     /// Starts the node on these files, and takes its power right after it has acknowledged a batch.
     fn check_first_acknowledgement(&mut self, state: &NodeState) -> Result<(), String> {
         let events = self.record(state, 1)?;
-        let acknowledged = events.iter().rposition(|event| matches!(event, Event::Acknowledged(_))).unwrap();
+        let acknowledged =
+            events.iter().rposition(|event| matches!(event, Event::Acknowledged(_))).unwrap();
         let state = state.after(&events[..=acknowledged]);
-        [Survival::Nothing, Survival::Metadata].into_iter().try_for_each(|survival| self.check(&state, survival, 0))
+        [Survival::Nothing, Survival::Metadata]
+            .into_iter()
+            .try_for_each(|survival| self.check(&state, survival, 0))
     }
 }
 
@@ -181,7 +197,9 @@ fn run_seed(seed: u64, flags: &[&str], coverage: &mut Coverage) -> Result<(), St
     let mut node = TestNode::new(seed, flags);
     let mut state = NodeState::default();
     for round in 1..=ROUNDS {
-        state = node.run_round(state, coverage).map_err(|failure| format!("seed {seed}, round {round}: {failure}"))?;
+        state = node
+            .run_round(state, coverage)
+            .map_err(|failure| format!("seed {seed}, round {round}: {failure}"))?;
     }
     Ok(())
 }
@@ -206,8 +224,11 @@ fn a_power_failure_or_a_kill_before_any_sync_of_the_first_two_starts_loses_nothi
     for _ in 0..2 {
         for event in node.record(&state, 1).unwrap() {
             if let Event::Sync { kind, .. } = &event {
-                let survivals = [Survival::Nothing, Survival::Metadata, Survival::draw(&mut node.random)];
-                let checked = survivals.into_iter().try_for_each(|survival| node.check(&state, survival, syncs));
+                let survivals =
+                    [Survival::Nothing, Survival::Metadata, Survival::draw(&mut node.random)];
+                let checked = survivals
+                    .into_iter()
+                    .try_for_each(|survival| node.check(&state, survival, syncs));
                 let checked = checked.and_then(|()| node.check_first_acknowledgement(&state));
                 checked.unwrap_or_else(|failure| panic!("before {kind:?}, {failure}"));
                 syncs += 1;
@@ -224,7 +245,9 @@ fn check_a_thousand_crash_states(remainder: u64) {
         return;
     }
     let mut coverage = Coverage::default();
-    for seed in seeds().filter(|seed| seed % 2 == remainder).take(1_000 / (ROUNDS * STATES_PER_ROUND)) {
+    for seed in
+        seeds().filter(|seed| seed % 2 == remainder).take(1_000 / (ROUNDS * STATES_PER_ROUND))
+    {
         run_seed(seed, &[], &mut coverage).unwrap_or_else(|failure| panic!("{failure}"));
     }
     println!("crash states:\n{coverage}");

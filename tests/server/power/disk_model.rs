@@ -115,9 +115,13 @@ impl DiskModel {
             Event::Rename { from, to } => {
                 self.change_names(vec![(from.clone(), None), (to.clone(), Some(self.names[from]))]);
             }
-            Event::Remove(path) if self.names.contains_key(path) => self.change_names(vec![(path.clone(), None)]),
+            Event::Remove(path) if self.names.contains_key(path) => {
+                self.change_names(vec![(path.clone(), None)])
+            }
             Event::Write { path, offset, bytes, .. } => {
-                self.inode(path).unsynced.push(FileChange::Write { offset: *offset, bytes: bytes.clone() });
+                self.inode(path)
+                    .unsynced
+                    .push(FileChange::Write { offset: *offset, bytes: bytes.clone() });
             }
             Event::SetLen { path, len } => self.inode(path).unsynced.push(FileChange::SetLen(*len)),
             Event::Sync { path, .. } => self.sync(path),
@@ -143,7 +147,9 @@ impl DiskModel {
     }
 
     fn sync(&mut self, path: &Path) {
-        for change in self.unsynced_names.extract_if(.., |change| change[0].0.parent() == Some(path)) {
+        for change in
+            self.unsynced_names.extract_if(.., |change| change[0].0.parent() == Some(path))
+        {
             apply_name_change(&mut self.durable_names, &change);
         }
         if let Some(inode) = self.names.get(path) {
@@ -210,7 +216,8 @@ impl Inode {
 
     fn write_crash_state(&self, file: &File, survival: Survival, random: &mut Xoshiro256PlusPlus) {
         file.write_all_at(&self.durable, 0).unwrap();
-        let unit_len = if let Survival::Random { unit_len, .. } = survival { unit_len } else { u64::MAX };
+        let unit_len =
+            if let Survival::Random { unit_len, .. } = survival { unit_len } else { u64::MAX };
         for change in &self.unsynced {
             match change {
                 FileChange::Write { offset, bytes } => {
@@ -223,12 +230,18 @@ impl Inode {
                     while from < end {
                         let to = (from - from % unit_len).saturating_add(unit_len).min(end);
                         if survival.keeps_bytes(random) {
-                            file.write_all_at(&bytes[(from - offset) as usize..(to - offset) as usize], from).unwrap();
+                            file.write_all_at(
+                                &bytes[(from - offset) as usize..(to - offset) as usize],
+                                from,
+                            )
+                            .unwrap();
                         }
                         from = to;
                     }
                 }
-                FileChange::SetLen(len) if survival.keeps_metadata(random) => file.set_len(*len).unwrap(),
+                FileChange::SetLen(len) if survival.keeps_metadata(random) => {
+                    file.set_len(*len).unwrap()
+                }
                 FileChange::SetLen(_) => {}
             }
         }

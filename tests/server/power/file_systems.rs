@@ -15,7 +15,10 @@ use test_support::skipped;
 
 use super::recorder::{Coverage, Recorder, SyncKind, Trigger};
 use super::workload::Workload;
-use super::{WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_evidence, run, seeds, unstarted_nodes};
+use super::{
+    WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_evidence, run, seeds,
+    unstarted_nodes,
+};
 use crate::nodes::Nodes;
 
 /// The most bytes that a round writes before the power fails wherever the nodes are.
@@ -71,7 +74,9 @@ impl Cluster {
         let nodes = unstarted_nodes(count, flags);
         Self {
             recorders: (0..count).map(|_| Recorder::new()).collect(),
-            disks: (0..count).map(|at| NodeDisk::with_file_system(&nodes.data(at), file_system).unwrap()).collect(),
+            disks: (0..count)
+                .map(|at| NodeDisk::with_file_system(&nodes.data(at), file_system).unwrap())
+                .collect(),
             nodes,
             workload: Workload::new(seed),
             acknowledged: 0,
@@ -79,7 +84,12 @@ impl Cluster {
     }
 
     /// Starts the first `count` nodes, checks their data, and writes until the power fails.
-    fn run_round(&mut self, count: usize, trigger: Trigger, coverage: &mut Coverage) -> Result<(), String> {
+    fn run_round(
+        &mut self,
+        count: usize,
+        trigger: Trigger,
+        coverage: &mut Coverage,
+    ) -> Result<(), String> {
         self.start(count, Some(trigger))?;
         let Self { recorders, nodes, workload, acknowledged, .. } = self;
         let recorders = &recorders[..count];
@@ -132,15 +142,23 @@ fn wait_until(timeout: Duration, is_done: impl Fn() -> bool) {
     }
 }
 
-fn run_seed(seed: u64, file_system: FileSystem, flags: &[&str], coverage: &mut Coverage) -> Result<(), String> {
+fn run_seed(
+    seed: u64,
+    file_system: FileSystem,
+    flags: &[&str],
+    coverage: &mut Coverage,
+) -> Result<(), String> {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut cluster = Cluster::new(seed, file_system, flags);
     let size = cluster.disks.len();
     let mut run_rounds = || {
         for (number, round) in (1..).zip(ROUNDS) {
             let count = if round.leaves_one_out { size / 2 + 1 } else { size };
-            let trigger = Trigger { matches: round.matches, skips: random.random_range(0..round.among) };
-            cluster.run_round(count, trigger, coverage).map_err(|failure| format!("round {number}: {failure}"))?;
+            let trigger =
+                Trigger { matches: round.matches, skips: random.random_range(0..round.among) };
+            cluster
+                .run_round(count, trigger, coverage)
+                .map_err(|failure| format!("round {number}: {failure}"))?;
         }
         cluster.start(size, None)
     };
@@ -160,9 +178,13 @@ fn check_a_hundred_power_failures(file_system: FileSystem) {
     let mut coverage = Coverage::default();
     let clusters = 100_usize.div_ceil(ROUNDS.len());
     for seed in seeds().take(clusters) {
-        run_seed(seed, file_system, &[], &mut coverage).unwrap_or_else(|failure| panic!("{failure}"));
+        run_seed(seed, file_system, &[], &mut coverage)
+            .unwrap_or_else(|failure| panic!("{failure}"));
     }
-    println!("{} power failures of whole clusters on {file_system:?}; by node:\n{coverage}", clusters * ROUNDS.len());
+    println!(
+        "{} power failures of whole clusters on {file_system:?}; by node:\n{coverage}",
+        clusters * ROUNDS.len()
+    );
     coverage.assert_each_reached(5);
 }
 
@@ -185,6 +207,8 @@ fn nodes_have_all_that_they_acknowledged_after_power_failures_on_xfs() {
 #[ignore = "long: power failures until one does damage"]
 fn without_real_syncs_a_power_failure_on_ext4_does_damage() {
     if enter_own_mounts() {
-        assert_detects_damage(|seed| run_seed(seed, FileSystem::Ext4, WITHOUT_REAL_SYNCS, &mut Coverage::default()));
+        assert_detects_damage(|seed| {
+            run_seed(seed, FileSystem::Ext4, WITHOUT_REAL_SYNCS, &mut Coverage::default())
+        });
     }
 }

@@ -56,7 +56,8 @@ fn unstarted_nodes(count: usize, flags: &[&str]) -> Nodes {
 
 /// Returns the seeds from `QUORATE_FIRST_SEED` on, or from 1.
 fn seeds() -> impl Iterator<Item = u64> {
-    std::env::var("QUORATE_FIRST_SEED").map_or(1, |seed| seed.parse().expect("QUORATE_FIRST_SEED is a number"))..
+    std::env::var("QUORATE_FIRST_SEED")
+        .map_or(1, |seed| seed.parse().expect("QUORATE_FIRST_SEED is a number"))..
 }
 
 /// Copies the files of a failure to a directory that stays, and returns the failure with its path.
@@ -103,8 +104,12 @@ fn check_syncs(program: &Path, flags: &[&str]) -> Result<(), String> {
     };
 
     let events = record(1 << 20);
-    let syncs = events.iter().filter(|event| matches!(event, Event::Sync { is_by_sled: true, .. })).count();
-    let writes = events.iter().filter(|event| matches!(event, Event::Write { is_by_sled: true, .. })).count();
+    let syncs =
+        events.iter().filter(|event| matches!(event, Event::Sync { is_by_sled: true, .. })).count();
+    let writes = events
+        .iter()
+        .filter(|event| matches!(event, Event::Write { is_by_sled: true, .. }))
+        .count();
     assert!(writes > 5, "sled's threads made only {writes} writes");
     if syncs < writes {
         return Err(format!("sled's threads made {writes} writes, but only {syncs} syncs"));
@@ -112,10 +117,20 @@ fn check_syncs(program: &Path, flags: &[&str]) -> Result<(), String> {
 
     let events = record(0);
     for database in [Path::new("1/raft"), Path::new("1/snap")] {
-        let mut changes = events.iter().filter(|event| event.path().is_some_and(|path| path.starts_with(database)));
-        changes.find(|event| matches!(event, Event::Rename { from, .. } if from.extension().unwrap() == "generating"));
+        let mut changes = events
+            .iter()
+            .filter(|event| event.path().is_some_and(|path| path.starts_with(database)));
+        changes.find(|event| {
+            matches!(
+                event,
+                Event::Rename { from, .. } if from.extension().unwrap() == "generating"
+            )
+        });
         if !matches!(changes.next(), Some(Event::Sync { path, .. }) if path == database) {
-            return Err(format!("sled went on before the name of its index in {} was durable", database.display()));
+            return Err(format!(
+                "sled went on before the name of its index in {} was durable",
+                database.display()
+            ));
         }
     }
     Ok(())

@@ -14,8 +14,8 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use libc::{
-    SYS_copy_file_range, SYS_fallocate, SYS_fdatasync, SYS_fsync, SYS_ftruncate, SYS_mkdir, SYS_openat, SYS_pwrite64,
-    SYS_rename, SYS_renameat, SYS_sendfile, SYS_unlink, SYS_write,
+    SYS_copy_file_range, SYS_fallocate, SYS_fdatasync, SYS_fsync, SYS_ftruncate, SYS_mkdir,
+    SYS_openat, SYS_pwrite64, SYS_rename, SYS_renameat, SYS_sendfile, SYS_unlink, SYS_write,
 };
 use quorate_referee::internals::systems::{ChildSpawner, Syscall, SyscallDecision, intercept};
 
@@ -59,7 +59,9 @@ impl Event {
     pub fn path(&self) -> Option<&Path> {
         match self {
             Self::CreateDirectory(path) | Self::CreateFile(path) | Self::Remove(path) => Some(path),
-            Self::Write { path, .. } | Self::SetLen { path, .. } | Self::Sync { path, .. } => Some(path),
+            Self::Write { path, .. } | Self::SetLen { path, .. } | Self::Sync { path, .. } => {
+                Some(path)
+            }
             Self::Rename { to, .. } => Some(to),
             Self::Acknowledged(_) => None,
         }
@@ -104,11 +106,20 @@ impl Coverage {
     fn phases(&self) -> [(&'static str, usize); 6] {
         [
             ("during recovery", self.count(|kind| kind.is_recovery)),
-            ("during a write to the journal", self.count(|kind| !kind.is_recovery && kind.file == "raft/journal")),
+            (
+                "during a write to the journal",
+                self.count(|kind| !kind.is_recovery && kind.file == "raft/journal"),
+            ),
             ("during a snapshot", self.count(SyncKind::is_snapshot)),
             ("during a purge", self.count(|kind| kind.purges)),
-            ("with a reused segment of the log", self.count(|kind| kind.is_checkpoint() && kind.reuses_segment)),
-            ("with a reused segment of the snapshots", self.count(|kind| kind.is_snapshot() && kind.reuses_segment)),
+            (
+                "with a reused segment of the log",
+                self.count(|kind| kind.is_checkpoint() && kind.reuses_segment),
+            ),
+            (
+                "with a reused segment of the snapshots",
+                self.count(|kind| kind.is_snapshot() && kind.reuses_segment),
+            ),
         ]
     }
 
@@ -174,7 +185,8 @@ impl Recorder {
 
     /// Starts a node, whose syncs are all blocked from the one that the trigger chooses on.
     pub fn start_until(&self, nodes: &mut Nodes, at: usize, trigger: Option<Trigger>) {
-        *self.state() = Recording { data: nodes.data(at), is_recovery: true, trigger, ..Recording::default() };
+        *self.state() =
+            Recording { data: nodes.data(at), is_recovery: true, trigger, ..Recording::default() };
         nodes.restart_by(at, |command| self.spawner.spawn(command));
     }
 
@@ -231,7 +243,9 @@ impl Recording {
         let opened = || self.relative(&fs::read_link(call.file()).ok()?);
         match call.number {
             SYS_mkdir => named(0).map(Event::CreateDirectory),
-            SYS_openat if call.args[2] as i32 & libc::O_CREAT != 0 => named(1).map(Event::CreateFile),
+            SYS_openat if call.args[2] as i32 & libc::O_CREAT != 0 => {
+                named(1).map(Event::CreateFile)
+            }
             SYS_rename => Some(Event::Rename { from: named(0)?, to: named(1)? }),
             SYS_renameat => Some(Event::Rename { from: named(1)?, to: named(3)? }),
             SYS_unlink => {
@@ -245,7 +259,8 @@ impl Recording {
             SYS_fsync | SYS_fdatasync => {
                 let path = opened()?;
                 let unsynced = self.unsynced.remove(&path).unwrap_or_default();
-                let kind = SyncKind { is_recovery: self.is_recovery, file: file_kind(&path), ..unsynced };
+                let kind =
+                    SyncKind { is_recovery: self.is_recovery, file: file_kind(&path), ..unsynced };
                 Some(Event::Sync { path, kind, is_by_sled: is_by_sled(call) })
             }
             _ => None,
@@ -258,7 +273,8 @@ impl Recording {
         let is_by_sled = path.ends_with("db") && is_by_sled(call);
         if is_by_sled {
             let len = fs::metadata(call.file()).ok()?.len();
-            let is_old = offset < len && read_replaced(call, offset).is_some_and(|head| head != [0; 16]);
+            let is_old =
+                offset < len && read_replaced(call, offset).is_some_and(|head| head != [0; 16]);
             let kind = self.unsynced.entry(path.clone()).or_default();
             kind.reuses_segment |= offset.is_multiple_of(SEGMENT_LEN) && is_old;
             kind.purges |= contains(&bytes, PURGE_RECORD);
@@ -286,7 +302,8 @@ fn file_kind(path: &Path) -> String {
 }
 
 fn is_by_sled(call: &Syscall) -> bool {
-    fs::read_to_string(format!("/proc/{}/comm", call.thread)).is_ok_and(|name| name.starts_with("sled-io"))
+    fs::read_to_string(format!("/proc/{}/comm", call.thread))
+        .is_ok_and(|name| name.starts_with("sled-io"))
 }
 
 fn open_memory(call: &Syscall) -> Option<File> {
@@ -315,5 +332,6 @@ fn read_replaced(call: &Syscall, offset: u64) -> Option<[u8; 16]> {
 /// Searches with the C library, because a loop would take too long in a test build.
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     // SAFETY: both pointers come with the lengths of their slices.
-    !unsafe { libc::memmem(bytes.as_ptr().cast(), bytes.len(), part.as_ptr().cast(), part.len()) }.is_null()
+    !unsafe { libc::memmem(bytes.as_ptr().cast(), bytes.len(), part.as_ptr().cast(), part.len()) }
+        .is_null()
 }

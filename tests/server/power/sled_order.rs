@@ -66,7 +66,10 @@ fn record() -> Vec<Event> {
     let recorder = Recorder::new();
     let data = directory.path().join("1");
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args([TEST, "--exact", "--ignored", "--nocapture"]).env(WRITE_TO, &data).stdout(Stdio::piped());
+    command
+        .args([TEST, "--exact", "--ignored", "--nocapture"])
+        .env(WRITE_TO, &data)
+        .stdout(Stdio::piped());
     let mut writer = recorder.start_program(command, &data);
     for line in BufReader::new(writer.stdout.take().unwrap()).lines() {
         if let Some(number) = line.unwrap().strip_prefix("committed ") {
@@ -81,10 +84,16 @@ fn record() -> Vec<Event> {
 /// changes up to that one.
 fn read_prefix(path: &Path) -> u64 {
     let found: Rows = open(path).scan(&[]).map(Result::unwrap).collect();
-    let last = found.values().map(|value| u64::from_be_bytes(*value.first_chunk().unwrap())).max().unwrap_or(0);
+    let last = found
+        .values()
+        .map(|value| u64::from_be_bytes(*value.first_chunk().unwrap()))
+        .max()
+        .unwrap_or(0);
     // A removal leaves no number behind.
     let prefix = [last, last + 1].into_iter().find(|last| found == rows_after(*last));
-    prefix.unwrap_or_else(|| panic!("the database has change {last}, but not exactly the changes before it"))
+    prefix.unwrap_or_else(|| {
+        panic!("the database has change {last}, but not exactly the changes before it")
+    })
 }
 
 #[test]
@@ -96,7 +105,8 @@ fn sled_keeps_a_prefix_of_its_changes_in_every_crash_state() {
     let events = record();
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seeds().next().unwrap());
     let is_sync = |event: &Event| matches!(event, Event::Sync { .. });
-    let states_per_sync = CRASH_STATES.div_ceil(events.iter().filter(|event| is_sync(event)).count());
+    let states_per_sync =
+        CRASH_STATES.div_ceil(events.iter().filter(|event| is_sync(event)).count());
     let mut disk = DiskModel::default();
     let mut committed = 0;
     let directory = temporary();
@@ -109,7 +119,10 @@ fn sled_keeps_a_prefix_of_its_changes_in_every_crash_state() {
             fs::create_dir(&root).unwrap();
             disk.write_crash_state(&root, survival, random.random());
             let last = read_prefix(&root.join("1"));
-            assert!(last >= committed, "change {committed} was committed, and {survival:?} has left {last}");
+            assert!(
+                last >= committed,
+                "change {committed} was committed, and {survival:?} has left {last}"
+            );
             fs::remove_dir_all(&root).unwrap();
             states += 1;
             beyond_commit += usize::from(!last.is_multiple_of(COMMIT_EVERY));

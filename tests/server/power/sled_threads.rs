@@ -24,7 +24,9 @@ fn sled_threads(process: u32) -> Vec<String> {
 }
 
 fn is_traced(thread: &str) -> bool {
-    !fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default().contains("TracerPid:\t0\n")
+    !fs::read_to_string(format!("/proc/{thread}/status"))
+        .unwrap_or_default()
+        .contains("TracerPid:\t0\n")
 }
 
 /// Returns the greatest number of system calls that overlap in the output of `strace`.
@@ -50,7 +52,14 @@ fn assert_a_thread_stays_free(seed: u64, bytes: usize) {
 
     let trace = nodes.dir.path().join("trace");
     let mut strace = Command::new("strace");
-    strace.args(["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=60000", "-p", &threads.join(",")]);
+    strace.args([
+        "-e",
+        "trace=fdatasync",
+        "-e",
+        "inject=fdatasync:delay_enter=60000",
+        "-p",
+        &threads.join(","),
+    ]);
     let Ok(mut tracer) = strace.arg("-o").arg(&trace).stderr(Stdio::null()).spawn() else {
         return skipped("strace is not installed (apt-get install strace)");
     };

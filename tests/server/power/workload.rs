@@ -47,20 +47,32 @@ impl Workload {
 
     fn body(self, batch: u64) -> String {
         let meta = format!(r#"{{"batch":{batch},"filler":"{}"}}"#, self.filler(batch));
-        let command = |name| format!(r#"{{"register":{{"name":"{name}","owner":"o","meta":{meta}}}}}"#);
-        format!(r#"{{"commands":[{}]}}"#, self.names_of(batch).map(command).collect::<Vec<_>>().join(","))
+        let command =
+            |name| format!(r#"{{"register":{{"name":"{name}","owner":"o","meta":{meta}}}}}"#);
+        format!(
+            r#"{{"commands":[{}]}}"#,
+            self.names_of(batch).map(command).collect::<Vec<_>>().join(",")
+        )
     }
 
     /// Sends the batches after number `last` to the first port, and asks all ports for snapshots
     /// meanwhile. Stops after so many bytes, or at the first batch whose outcome is unknown.
     /// Returns the number of the last acknowledged batch.
-    pub fn write(self, ports: &[u16], mut last: u64, bytes_max: usize, on_acknowledged: impl Fn(u64)) -> u64 {
+    pub fn write(
+        self,
+        ports: &[u16],
+        mut last: u64,
+        bytes_max: usize,
+        on_acknowledged: impl Fn(u64),
+    ) -> u64 {
         let mut bytes = 0;
         let mut next_snapshot = SNAPSHOT_EVERY.min(bytes_max / 2);
         thread::scope(|scope| {
             while bytes < bytes_max {
                 let body = self.body(last + 1);
-                match http(ports[0], "POST", "/v1/cp/batch?timeout_ms=20000", &body).map(|response| response.status) {
+                match http(ports[0], "POST", "/v1/cp/batch?timeout_ms=20000", &body)
+                    .map(|response| response.status)
+                {
                     Ok(200) => {
                         last += 1;
                         bytes += body.len();
@@ -97,7 +109,11 @@ impl Workload {
                 break table;
             }
             if nodes.has_ended(at) || began.elapsed() > START_TIMEOUT {
-                return Err(format!("node {} did not start again: {}", at + 1, nodes.last_log_line(at)));
+                return Err(format!(
+                    "node {} did not start again: {}",
+                    at + 1,
+                    nodes.last_log_line(at)
+                ));
             }
             if gives_up() {
                 return Ok(None);
@@ -107,14 +123,20 @@ impl Workload {
 
         let last = table.values().copied().max().unwrap_or(0);
         if last < acknowledged {
-            return Err(format!("node {} has batch {last}, but batch {acknowledged} was acknowledged", at + 1));
+            return Err(format!(
+                "node {} has batch {last}, but batch {acknowledged} was acknowledged",
+                at + 1
+            ));
         }
         let mut expected = BTreeMap::new();
         for batch in 1..=last {
             expected.extend(self.names_of(batch).map(|name| (name, batch)));
         }
         if table != expected {
-            return Err(format!("the table of node {} is not the table after batch {last}", at + 1));
+            return Err(format!(
+                "the table of node {} is not the table after batch {last}",
+                at + 1
+            ));
         }
         Ok(Some(last))
     }
@@ -124,14 +146,20 @@ impl Workload {
         let mut table = BTreeMap::new();
         let mut after = String::new();
         loop {
-            let response = http(port, "GET", &format!("/v1/cp/names?timeout_ms=500&limit=1000{after}"), "");
-            let Some(page) = response.ok().and_then(|response| serde_json::from_str::<Page>(&response.body).ok())
+            let response =
+                http(port, "GET", &format!("/v1/cp/names?timeout_ms=500&limit=1000{after}"), "");
+            let Some(page) = response
+                .ok()
+                .and_then(|response| serde_json::from_str::<Page>(&response.body).ok())
             else {
                 return Ok(None);
             };
             for ListedName { name, meta } in page.names {
                 if meta.filler != self.filler(meta.batch) {
-                    return Err(format!("the meta of name {name} is not the one of batch {}", meta.batch));
+                    return Err(format!(
+                        "the meta of name {name} is not the one of batch {}",
+                        meta.batch
+                    ));
                 }
                 table.insert(name.parse().unwrap(), meta.batch);
             }

@@ -71,7 +71,8 @@ impl DatabaseModel {
             Some(value) => lock(&self.rows).insert(key, value.into()),
             None => lock(&self.rows).remove(&key),
         };
-        self.rows_bytes.set(self.rows_bytes.get() + added as u64 - removed.map_or(0, |old| old.len() as u64));
+        self.rows_bytes
+            .set(self.rows_bytes.get() + added as u64 - removed.map_or(0, |old| old.len() as u64));
     }
 
     /// Returns the length from which on sled reuses the space in its file.

@@ -76,8 +76,8 @@ impl Inode {
             self.durable.resize(self.content.len(), 0);
         }
         for sector in std::mem::take(&mut self.dirty_sectors) {
-            let bytes =
-                sector * SECTOR_LEN..((sector + 1) * SECTOR_LEN).min(self.durable.len()).min(self.content.len());
+            let bytes = sector * SECTOR_LEN
+                ..((sector + 1) * SECTOR_LEN).min(self.durable.len()).min(self.content.len());
             if !bytes.is_empty() && keeps() {
                 self.durable[bytes.clone()].copy_from_slice(&self.content[bytes]);
             }
@@ -91,7 +91,11 @@ impl Files {
     }
 
     fn space(&self, state: DiskState) -> DiskSpace {
-        let used = self.names.values().map(|inode| self.inodes[*inode].len().next_multiple_of(BLOCK_LEN)).sum();
+        let used = self
+            .names
+            .values()
+            .map(|inode| self.inodes[*inode].len().next_multiple_of(BLOCK_LEN))
+            .sum();
         let total = state.size.unwrap_or(DEFAULT_SIZE);
         DiskSpace { free: total.saturating_sub(used).saturating_sub(state.taken), total }
     }
@@ -197,7 +201,10 @@ impl ProcessDisk {
                 }
             }
         });
-        self.is_alive.load(Ordering::Relaxed).then_some(state).ok_or_else(|| io::Error::other("the process has ended"))
+        self.is_alive
+            .load(Ordering::Relaxed)
+            .then_some(state)
+            .ok_or_else(|| io::Error::other("the process has ended"))
     }
 
     /// Waits while the disk hangs.
@@ -231,7 +238,8 @@ impl ProcessDisk {
             files.inodes.push(Inode::default());
             files.rename(vec![(path.to_owned(), Some(inode))]);
         }
-        let waits_for_room = path.parent().is_some_and(|directory| lock(&self.waiting).contains(directory));
+        let waits_for_room =
+            path.parent().is_some_and(|directory| lock(&self.waiting).contains(directory));
         Ok(SimulatedFile { disk: self.clone(), inode: files.inode(path)?, waits_for_room })
     }
 }
@@ -243,7 +251,12 @@ impl Disk for ProcessDisk {
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
-        Ok(lock(&self.drive.files).names.keys().filter(|path| path.parent() == Some(directory)).cloned().collect())
+        Ok(lock(&self.drive.files)
+            .names
+            .keys()
+            .filter(|path| path.parent() == Some(directory))
+            .cloned()
+            .collect())
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
@@ -308,7 +321,9 @@ impl Disk for ProcessDisk {
     }
 
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
-        Ok(Box::new(DatabaseModel::open(self, &directory.join("db")).map_err(DatabaseError::Unusable)?))
+        Ok(Box::new(
+            DatabaseModel::open(self, &directory.join("db")).map_err(DatabaseError::Unusable)?,
+        ))
     }
 }
 
@@ -336,8 +351,11 @@ impl SimulatedFile {
     fn make_room(&self, len: u64) -> io::Result<()> {
         loop {
             self.disk.wait_for_device()?;
-            let allocated = lock(&self.disk.drive.files).inodes[self.inode].len().next_multiple_of(BLOCK_LEN);
-            if len <= allocated || len.next_multiple_of(BLOCK_LEN) - allocated <= self.disk.drive.space().free {
+            let allocated =
+                lock(&self.disk.drive.files).inodes[self.inode].len().next_multiple_of(BLOCK_LEN);
+            if len <= allocated
+                || len.next_multiple_of(BLOCK_LEN) - allocated <= self.disk.drive.space().free
+            {
                 return Ok(());
             }
             if !self.waits_for_room {

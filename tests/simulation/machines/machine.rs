@@ -105,7 +105,8 @@ impl Machine {
     {
         self.note("STARTS");
         let process = self.new_process();
-        lock(&self.0.status).starting = Some((Box::new(|process| Box::pin(program(process))), process));
+        lock(&self.0.status).starting =
+            Some((Box::new(|process| Box::pin(program(process))), process));
     }
 
     pub(super) fn new_process(&self) -> Process {
@@ -192,7 +193,13 @@ impl Machine {
     /// Lets another program take all free space but so many bytes. With 0 it also takes all that
     /// becomes free later.
     pub fn fill_disk(&self, leaves: u64) {
-        let taken = self.0.drive.state.borrow().taken.saturating_add(self.disk_space().free.saturating_sub(leaves));
+        let taken = self
+            .0
+            .drive
+            .state
+            .borrow()
+            .taken
+            .saturating_add(self.disk_space().free.saturating_sub(leaves));
         self.change_disk(|disk| disk.taken = if leaves == 0 { u64::MAX } else { taken });
     }
 
@@ -211,7 +218,9 @@ impl Machine {
     }
 
     pub fn read_file(&self, path: &str) -> Vec<u8> {
-        lock(&self.0.drive.files).read(path.as_ref()).unwrap_or_else(|error| panic!("{path}: {error}"))
+        lock(&self.0.drive.files)
+            .read(path.as_ref())
+            .unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     /// Returns a copy of all files.
@@ -222,13 +231,18 @@ impl Machine {
     /// Replaces all files by a copy, or by none.
     pub fn replace_disk(&self, files: Option<Files>) {
         assert!(!self.is_alive(), "the disk of {} is in use", self.0.name);
-        self.note(if files.is_some() { "GETS AN OLD COPY OF ITS DISK" } else { "GETS AN EMPTY DISK" });
+        self.note(if files.is_some() {
+            "GETS AN OLD COPY OF ITS DISK"
+        } else {
+            "GETS AN EMPTY DISK"
+        });
         *lock(&self.0.drive.files) = files.unwrap_or_default();
     }
 
     fn since_boot(&self) -> Duration {
         let clock = lock(&self.0.clock);
-        Duration::from_millis(clock.boot_us / 1_000) + clock.turn_began.map_or(Duration::ZERO, |began| began.elapsed())
+        Duration::from_millis(clock.boot_us / 1_000)
+            + clock.turn_began.map_or(Duration::ZERO, |began| began.elapsed())
     }
 
     fn random(&self) -> u64 {
@@ -240,7 +254,8 @@ impl Clock for Machine {
     fn wall_ms(&self) -> u64 {
         let boot_ms = self.boot_ms();
         let clock = lock(&self.0.clock);
-        (clock.true_ms + boot_ms - clock.boot_us / 1_000).saturating_add_signed(EPOCH_MS + clock.skew_ms)
+        (clock.true_ms + boot_ms - clock.boot_us / 1_000)
+            .saturating_add_signed(EPOCH_MS + clock.skew_ms)
     }
 
     fn boot_ms(&self) -> u64 {
@@ -260,7 +275,11 @@ impl Process {
         let drive = machine.0.drive.clone();
         World {
             network: Arc::new(self.sockets()),
-            disk: Arc::new(ProcessDisk { drive, is_alive: self.is_alive.clone(), waiting: Arc::default() }),
+            disk: Arc::new(ProcessDisk {
+                drive,
+                is_alive: self.is_alive.clone(),
+                waiting: Arc::default(),
+            }),
             clock: Arc::new(machine.clone()),
             threads: Arc::new(SimulatedThreads(Random::seed_from_u64(machine.random()).into())),
             random: Arc::new(move || machine.random()),
@@ -280,14 +299,20 @@ impl Process {
     }
 
     fn sockets(&self) -> Sockets {
-        Sockets { network: self.machine.0.network.clone(), ip: self.machine.0.ip, is_alive: self.is_alive.clone() }
+        Sockets {
+            network: self.machine.0.network.clone(),
+            ip: self.machine.0.ip,
+            is_alive: self.is_alive.clone(),
+        }
     }
 }
 
 impl ClientWorld for Process {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>> {
         let sockets = self.sockets();
-        Box::pin(async move { Ok(Box::pin(sockets.dial(to, false).await?) as Pin<Box<dyn ByteStream>>) })
+        Box::pin(
+            async move { Ok(Box::pin(sockets.dial(to, false).await?) as Pin<Box<dyn ByteStream>>) },
+        )
     }
 
     fn now(&self) -> BootInstant {

@@ -158,7 +158,9 @@ impl Network {
     /// Breaks a machine's own ends of its connections to another machine.
     pub fn disconnect(&mut self, machine: IpAddr, from: IpAddr) {
         for end in 0..self.ends.len() {
-            if (self.ends[end].machine, self.ends[end ^ 1].machine) == (machine, from) && !self.ends[end].is_closed {
+            if (self.ends[end].machine, self.ends[end ^ 1].machine) == (machine, from)
+                && !self.ends[end].is_closed
+            {
                 self.fail(end, ErrorKind::ConnectionReset);
             }
         }
@@ -166,13 +168,17 @@ impl Network {
 
     fn link(&self, from: IpAddr, to: IpAddr) -> LinkState {
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
-        LinkState { is_cut: link.is_cut || self.silent.contains(&from) || self.silent.contains(&to), ..link }
+        LinkState {
+            is_cut: link.is_cut || self.silent.contains(&from) || self.silent.contains(&to),
+            ..link
+        }
     }
 
     /// Returns whether one packet gets through.
     pub fn passes(&mut self, from: IpAddr, to: IpAddr) -> bool {
         let link = self.link(from, to);
-        !link.is_cut && (link.loss_percent == 0 || !self.random.random_ratio(link.loss_percent.into(), 100))
+        !link.is_cut
+            && (link.loss_percent == 0 || !self.random.random_ratio(link.loss_percent.into(), 100))
     }
 
     pub fn latency_ms(&mut self, from: IpAddr, to: IpAddr) -> u64 {
@@ -245,7 +251,8 @@ impl Network {
     }
 
     fn send(&mut self, from: EndId, segment: Segment) {
-        let due = self.now_ms + self.latency_ms(self.ends[from].machine, self.ends[from ^ 1].machine);
+        let due =
+            self.now_ms + self.latency_ms(self.ends[from].machine, self.ends[from ^ 1].machine);
         if self.ends[from].sent.is_empty() {
             self.timers.insert((due, Timer::Arrival(from)));
         }
@@ -273,11 +280,20 @@ impl Network {
     }
 
     pub fn stop_listening(&mut self, at: SocketAddr) {
-        self.listeners.remove(&at).into_iter().flat_map(|listener| listener.waiting).for_each(|end| self.reset(end));
+        self.listeners
+            .remove(&at)
+            .into_iter()
+            .flat_map(|listener| listener.waiting)
+            .for_each(|end| self.reset(end));
     }
 
     /// Completes a handshake whose packets have passed.
-    pub fn connect(&mut self, from: IpAddr, to: SocketAddr, is_between_peers: bool) -> io::Result<EndId> {
+    pub fn connect(
+        &mut self,
+        from: IpAddr,
+        to: SocketAddr,
+        is_between_peers: bool,
+    ) -> io::Result<EndId> {
         let listener = self.listeners.get_mut(&to).ok_or(ErrorKind::ConnectionRefused)?;
         let own = self.ends.len();
         listener.waiting.push_back(own + 1);
@@ -302,7 +318,10 @@ impl Network {
     pub fn poll_accept(&mut self, at: SocketAddr, context: &Context<'_>) -> Poll<(EndId, IpAddr)> {
         let Some(listener) = self.listeners.get_mut(&at) else { return Poll::Pending };
         listener.acceptor = Some(context.waker().clone());
-        listener.waiting.pop_front().map_or(Poll::Pending, |end| Poll::Ready((end, self.ends[end ^ 1].machine)))
+        listener
+            .waiting
+            .pop_front()
+            .map_or(Poll::Pending, |end| Poll::Ready((end, self.ends[end ^ 1].machine)))
     }
 
     pub fn poll_peek(
@@ -330,7 +349,12 @@ impl Network {
         wake(&mut self.ends[end ^ 1].writer);
     }
 
-    pub fn poll_write(&mut self, end: EndId, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    pub fn poll_write(
+        &mut self,
+        end: EndId,
+        context: &Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.ends[end].is_closed {
             return Poll::Ready(Err(self.ends[end].error.unwrap_or(ErrorKind::BrokenPipe).into()));
         }
@@ -377,6 +401,9 @@ fn wake(waker: &mut Option<Waker>) {
 
 /// Leaves out the head of an HTTP response, into which hyper writes the real date.
 fn without_head(bytes: &[u8]) -> &[u8] {
-    let end = bytes.starts_with(b"HTTP/1.1 ").then(|| bytes.windows(4).position(|it| it == b"\r\n\r\n")).flatten();
+    let end = bytes
+        .starts_with(b"HTTP/1.1 ")
+        .then(|| bytes.windows(4).position(|it| it == b"\r\n\r\n"))
+        .flatten();
     &bytes[end.unwrap_or(0)..]
 }

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_server::internals::world::{
-    BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, Transport, WriteHalf,
+    BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener,
+    Transport, WriteHalf,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::sleep;
@@ -38,7 +39,9 @@ impl Sockets {
                 let mut network = lock(&self.network);
                 let there = to.ip();
                 let passes = network.passes(self.ip, there) && network.passes(there, self.ip);
-                passes.then(|| network.latency_ms(self.ip, there) + network.latency_ms(there, self.ip))
+                passes.then(|| {
+                    network.latency_ms(self.ip, there) + network.latency_ms(there, self.ip)
+                })
             };
             sleep(round_trip_ms.map_or(NEXT_ATTEMPT_AFTER, Duration::from_millis)).await;
             if !self.is_alive.load(Ordering::Relaxed) {
@@ -84,7 +87,11 @@ impl Transport for Sockets {
         }
         let port = name.rsplit(':').next().unwrap_or_default().parse().map_err(io::Error::other)?;
         let ips = lock(&self.network).dns.get(&self.ip).filter(|ips| !ips.is_empty()).cloned();
-        Ok(ips.ok_or(io::ErrorKind::NotFound)?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
+        Ok(ips
+            .ok_or(io::ErrorKind::NotFound)?
+            .into_iter()
+            .map(|ip| SocketAddr::new(ip, port))
+            .collect())
     }
 
     async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)> {
@@ -103,7 +110,10 @@ impl CallerListener for Port {
         Ok(self.at)
     }
 
-    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Box<dyn CallerStream>>> {
+    fn poll_accept(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<Box<dyn CallerStream>>> {
         let (end, _) = ready!(lock(&self.sockets.network).poll_accept(self.at, context));
         Poll::Ready(Ok(Box::new(self.sockets.socket(end))))
     }
@@ -112,7 +122,8 @@ impl CallerListener for Port {
 #[async_trait]
 impl StreamListener for Port {
     async fn accept(&mut self) -> io::Result<IncomingStream> {
-        let (end, from) = poll_fn(|context| lock(&self.sockets.network).poll_accept(self.at, context)).await;
+        let (end, from) =
+            poll_fn(|context| lock(&self.sockets.network).poll_accept(self.at, context)).await;
         let (reader, writer) = self.sockets.socket(end).split();
         Ok(IncomingStream { reader, writer, from: SocketAddr::new(from, end as u16) })
     }
@@ -141,7 +152,10 @@ struct Half {
 impl Socket {
     fn split(self) -> (ReadHalf, WriteHalf) {
         let socket = Arc::new(self);
-        (Box::new(Half { socket: socket.clone(), writes: false }), Box::new(Half { socket, writes: true }))
+        (
+            Box::new(Half { socket: socket.clone(), writes: false }),
+            Box::new(Half { socket, writes: true }),
+        )
     }
 
     fn socket(&self) -> &Self {
@@ -158,7 +172,11 @@ impl Half {
 macro_rules! impl_stream {
     ($($type:ty),*) => {$(
         impl AsyncRead for $type {
-            fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+            fn poll_read(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                buffer: &mut ReadBuf<'_>,
+            ) -> Poll<io::Result<()>> {
                 let mut network = lock(&self.socket().network);
                 let end = self.socket().end;
                 network.poll_peek(end, cx, buffer).map_ok(|len| network.consume(end, len))
@@ -166,7 +184,11 @@ macro_rules! impl_stream {
         }
 
         impl AsyncWrite for $type {
-            fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+            fn poll_write(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                bytes: &[u8],
+            ) -> Poll<io::Result<usize>> {
                 lock(&self.socket().network).poll_write(self.socket().end, cx, bytes)
             }
 
@@ -175,7 +197,8 @@ macro_rules! impl_stream {
                 cx: &mut Context<'_>,
                 slices: &[IoSlice<'_>],
             ) -> Poll<io::Result<usize>> {
-                self.poll_write(cx, &slices.iter().map(|slice| &**slice).collect::<Vec<_>>().concat())
+                let bytes = slices.iter().map(|slice| &**slice).collect::<Vec<_>>().concat();
+                self.poll_write(cx, &bytes)
             }
 
             fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -197,7 +220,11 @@ impl CallerStream for Socket {
         None
     }
 
-    fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_peek(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         lock(&self.network).poll_peek(self.end, context, buffer).map_ok(drop)
     }
 

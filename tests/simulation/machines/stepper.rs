@@ -131,16 +131,25 @@ pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Simulation, Process) -> T) 
         random: random.into(),
         trace: trace.clone(),
     }));
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=off,audit=off"));
-    let log = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).with_target(false);
+    let filter = EnvFilter::try_from_default_env()
+        .unwrap_or_else(|_| EnvFilter::new("info,openraft=off,audit=off"));
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .without_time()
+        .with_ansi(false)
+        .with_target(false);
     let lines = trace.clone();
     let _log = tracing::subscriber::set_default(log.with_writer(move || lines.clone()).finish());
 
-    let mut stepper = Stepper { simulation: simulation.clone(), now_ms: 0, running: BTreeMap::new() };
+    let mut stepper =
+        Stepper { simulation: simulation.clone(), now_ms: 0, running: BTreeMap::new() };
     let result = catch_first_panic(|| stepper.run(test)).flatten();
     let (trace, digest) = trace.finish();
     // These hold the simulation in turn.
-    drop((std::mem::take(&mut *lock(&simulation.0.checks)), std::mem::take(&mut *lock(&simulation.0.machines))));
+    drop((
+        std::mem::take(&mut *lock(&simulation.0.checks)),
+        std::mem::take(&mut *lock(&simulation.0.machines)),
+    ));
     Ending { result, simulated: Duration::from_millis(stepper.now_ms), trace, digest }
 }
 
@@ -194,14 +203,22 @@ impl Stepper {
     fn deliver(&self, last_step_ms: u64) -> u64 {
         let mut network = lock(&self.simulation.0.network);
         let next_ms = network.deliver(self.now_ms).unwrap_or(u64::MAX);
-        let longest = if std::mem::take(&mut network.was_busy) { 1 } else { (2 * last_step_ms).min(STEP_MS_MAX) };
+        let longest = if std::mem::take(&mut network.was_busy) {
+            1
+        } else {
+            (2 * last_step_ms).min(STEP_MS_MAX)
+        };
         let step_ms = longest.min(next_ms - self.now_ms);
         network.send_at(self.now_ms + step_ms - 1);
         step_ms
     }
 
     fn give_turn(&mut self, place: usize, machine: &Machine, step_ms: u64) {
-        if self.running.get(&place).is_some_and(|running| !running.process.is_alive.load(Ordering::Relaxed)) {
+        if self
+            .running
+            .get(&place)
+            .is_some_and(|running| !running.process.is_alive.load(Ordering::Relaxed))
+        {
             self.running.remove(&place);
         }
         let starting = lock(&machine.0.status).starting.take();
@@ -219,7 +236,8 @@ impl Stepper {
 /// Returns a machine's time since boot at the end of the step, in microseconds.
 fn end_of_step(machine: &Machine, step_ms: u64) -> u64 {
     let clock = lock(&machine.0.clock);
-    (clock.boot_us + step_ms * 1_000).saturating_add_signed(step_ms as i64 * clock.drift_ppm / 1_000)
+    (clock.boot_us + step_ms * 1_000)
+        .saturating_add_signed(step_ms as i64 * clock.drift_ppm / 1_000)
 }
 
 impl RunningProcess {
@@ -234,17 +252,28 @@ impl RunningProcess {
             .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
             .on_before_task_poll(move |task| {
                 let polls = counted.fetch_add(1, Ordering::Relaxed);
-                assert!(polls < POLLS_MAX, "{name} never waits: see the task from {}", task.spawned_at());
+                assert!(
+                    polls < POLLS_MAX,
+                    "{name} never waits: see the task from {}",
+                    task.spawned_at()
+                );
             })
             .build()
             .unwrap();
-        let began = (runtime.block_on(async { Instant::now() }), lock(&machine.0.clock).boot_us / 1_000);
+        let began =
+            (runtime.block_on(async { Instant::now() }), lock(&machine.0.clock).boot_us / 1_000);
         Self { process, runtime, began, polls }
     }
 
     /// Runs the tasks until the end of the step, or until `main` has its result.
-    fn take_turn<T>(&self, machine: &Machine, step_ms: u64, main: impl Future<Output = T>) -> Option<T> {
-        let instant = |boot_us: u64| self.began.0 + Duration::from_millis(boot_us / 1_000 - self.began.1);
+    fn take_turn<T>(
+        &self,
+        machine: &Machine,
+        step_ms: u64,
+        main: impl Future<Output = T>,
+    ) -> Option<T> {
+        let instant =
+            |boot_us: u64| self.began.0 + Duration::from_millis(boot_us / 1_000 - self.began.1);
         let end = instant(end_of_step(machine, step_ms));
         let begin = instant(lock(&machine.0.clock).boot_us);
         lock(&machine.0.clock).turn_began = Some(begin);

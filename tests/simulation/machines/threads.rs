@@ -19,7 +19,8 @@ use super::{Random, lock};
 
 thread_local! {
     /// The way out of the work that is running, and the waker of its task.
-    static RUNNING: RefCell<Option<(*const Yielder<Waker, ()>, Waker)>> = const { RefCell::new(None) };
+    static RUNNING: RefCell<Option<(*const Yielder<Waker, ()>, Waker)>> =
+        const { RefCell::new(None) };
 }
 
 /// The threads of one process.
@@ -69,7 +70,9 @@ impl Threads for SimulatedThreads {
     fn wait(&self, timeout: Option<Duration>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) {
         let mut timer = pin!(timeout.map(sleep));
         wait_for(poll_fn(|context| match poll(context) {
-            Poll::Pending => timer.as_mut().as_pin_mut().map_or(Poll::Pending, |timer| timer.poll(context)),
+            Poll::Pending => {
+                timer.as_mut().as_pin_mut().map_or(Poll::Pending, |timer| timer.poll(context))
+            }
             Poll::Ready(()) => Poll::Ready(()),
         }));
     }

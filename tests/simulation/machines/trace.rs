@@ -29,7 +29,11 @@ impl Trace {
     /// show where they part.
     pub fn note(&self, machine: &str, text: &str) {
         let mut record = lock(&self.0);
-        let line = format!("{:8.3} {machine:<9} {text} [{:04x}]", record.now_ms as f64 / 1e3, record.digest >> 48);
+        let line = format!(
+            "{:8.3} {machine:<9} {text} [{:04x}]",
+            record.now_ms as f64 / 1e3,
+            record.digest >> 48
+        );
         record.lines.push(line);
     }
 
@@ -37,7 +41,9 @@ impl Trace {
     pub fn contains(&self, machine: &str, text: &str) -> bool {
         let name = format!("{machine:<9} ");
         lock(&self.0).lines.iter().any(|line| {
-            line.trim_start().split_once(' ').is_some_and(|(_, rest)| rest.starts_with(&name) && rest.contains(text))
+            line.trim_start()
+                .split_once(' ')
+                .is_some_and(|(_, rest)| rest.starts_with(&name) && rest.contains(text))
         })
     }
 
@@ -45,7 +51,8 @@ impl Trace {
     pub fn add_bytes(&self, place: u64, bytes: &[u8]) {
         let mut record = lock(&self.0);
         for number in [record.now_ms, place, crc32c::crc32c(bytes).into()] {
-            record.digest = (record.digest.rotate_left(23) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            record.digest =
+                (record.digest.rotate_left(23) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         }
     }
 

@@ -45,7 +45,9 @@ impl BulkWriter {
         sleep(CALL_TIMEOUT).await;
         let deleting = async {
             for batch in 0..BATCHES {
-                let deletes = Vec::from_iter(names(batch).map(|name| Action::Unregister { name, token: None }));
+                let deletes = Vec::from_iter(
+                    names(batch).map(|name| Action::Unregister { name, token: None }),
+                );
                 while self.cluster.client.call(Call::batch(Mode::Cp, &deletes)).await.is_err() {
                     sleep(POLL_PERIOD).await;
                 }
@@ -62,13 +64,22 @@ async fn write(cluster: Arc<Cluster>) {
     let mut written = 0;
     let mut last_decided = Instant::now();
     for round in 0_u64.. {
-        let batch = if round % 2 == 0 { written.min(BATCHES - 1) } else { random.random_range(0..written.max(1)) };
+        let batch = if round % 2 == 0 {
+            written.min(BATCHES - 1)
+        } else {
+            random.random_range(0..written.max(1))
+        };
         let meta: Meta = format!(r#"{{"x":"{round:0META_LEN$}"}}"#).parse().unwrap();
         let register = |name| Action::register(name, "bulk".parse().unwrap(), meta.clone(), None);
         let actions = Vec::from_iter(names(batch).map(register));
         let caller = cluster.nodes[&cluster.leader().unwrap_or(1)].caller.clone();
         requests.spawn(async move {
-            (batch, caller.call(Call::batch(Mode::Cp, &actions), &CallOptions::with_timeout(CALL_TIMEOUT)).await)
+            (
+                batch,
+                caller
+                    .call(Call::batch(Mode::Cp, &actions), &CallOptions::with_timeout(CALL_TIMEOUT))
+                    .await,
+            )
         });
         sleep(if last_decided.elapsed() < STORM_AFTER { PERIOD } else { STORM_PERIOD }).await;
         while let Some(Ok((batch, reply))) = requests.try_join_next() {
@@ -77,7 +88,9 @@ async fn write(cluster: Arc<Cluster>) {
                     written = written.max(batch + 1);
                     last_decided = Instant::now();
                 }
-                Err(CommandError::NotApplied(Cause::Server(FailureReason::Full))) => last_decided = Instant::now(),
+                Err(CommandError::NotApplied(Cause::Server(FailureReason::Full))) => {
+                    last_decided = Instant::now()
+                }
                 Err(_) => {}
             }
         }

@@ -36,7 +36,8 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
     let mut last = None;
     let writing = async {
         while let Err(error) = caller.call(Call::execute(Mode::Cp, &action), &options).await {
-            if may_be_full && error == CommandError::NotApplied(Cause::Server(FailureReason::Full)) {
+            if may_be_full && error == CommandError::NotApplied(Cause::Server(FailureReason::Full))
+            {
                 action = Action::Unregister { name: name.clone(), token: None };
             }
             last = Some(error);
@@ -44,7 +45,9 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
         }
     };
     let written = timeout(PROGRESS_TIMEOUT, writing).await;
-    written.with_context(|| format!("no progress of a healthy quorum: node {id} takes no write: {last:?}"))
+    written.with_context(|| {
+        format!("no progress of a healthy quorum: node {id} takes no write: {last:?}")
+    })
 }
 
 /// Checks all the time that a node serves `ap`, whatever its peers do and however full its disk is,
@@ -72,7 +75,8 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) 
             return anyhow!("no progress in ap: node {id} takes no write: {reply:?}");
         }
 
-        let lacks_majority = before == now && now.runs() && now.reaches.len() * 2 <= cluster.nodes.len();
+        let lacks_majority =
+            before == now && now.runs() && now.reaches.len() * 2 <= cluster.nodes.len();
         if !lacks_majority {
             had_majority = Instant::now();
         }
@@ -92,7 +96,12 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) 
 
 /// Checks all the time that a node's process lives, and keeps within its memory and its disk.
 /// Returns the first failure.
-pub async fn watch_limits(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth, memory: usize) -> anyhow::Error {
+pub async fn watch_limits(
+    cluster: Arc<Cluster>,
+    id: NodeId,
+    health: ClusterHealth,
+    memory: usize,
+) -> anyhow::Error {
     let node = &cluster.nodes[&id];
     let budget = Budget::new(memory);
     // A follower may have the backlog of a former leader beside that of the present one.
@@ -112,7 +121,8 @@ pub async fn watch_limits(cluster: Arc<Cluster>, id: NodeId, health: ClusterHeal
         let table = insight.table.bytes();
         if log > log_max || table > table_max {
             return anyhow!(
-                "a node is above its memory budget: node {id} has a log of {log} and a table of {table} bytes"
+                "a node is above its memory budget: node {id} has a log of {log} and a table of \
+                 {table} bytes"
             );
         }
     }

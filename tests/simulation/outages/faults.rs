@@ -87,8 +87,14 @@ pub struct ActiveFaults {
 
 impl ActiveFaults {
     pub fn new(cluster: &Arc<Cluster>) -> Self {
-        let health = watch::Sender::new(cluster.nodes.keys().map(|id| (*id, Health::default())).collect());
-        let faults = Self { cluster: cluster.clone(), faults: Vec::new(), health, random: cluster.simulation.fork() };
+        let health =
+            watch::Sender::new(cluster.nodes.keys().map(|id| (*id, Health::default())).collect());
+        let faults = Self {
+            cluster: cluster.clone(),
+            faults: Vec::new(),
+            health,
+            random: cluster.simulation.fork(),
+        };
         faults.apply();
         faults
     }
@@ -101,7 +107,9 @@ impl ActiveFaults {
     pub fn healthy_quorum(&self) -> Vec<NodeId> {
         let health = self.health.borrow();
         let has_good_disk = |id: &NodeId| !health[id].disk_hangs && !health[id].disk_is_filled;
-        let mut sides = health.values().map(|node| node.reaches.iter().copied().filter(has_good_disk).collect());
+        let mut sides = health
+            .values()
+            .map(|node| node.reaches.iter().copied().filter(has_good_disk).collect());
         sides.find(|side: &Vec<_>| side.len() * 2 > health.len()).unwrap_or_default()
     }
 
@@ -115,8 +123,11 @@ impl ActiveFaults {
                 join_all(machines.clone().map(|machine| machine.block_syncs_after(syncs))).await;
                 machines.for_each(|machine| machine.cut_power());
             }
-            Disruption::FillDisk(leaves_mib) => machines.for_each(|machine| machine.fill_disk(leaves_mib << 20)),
-            Disruption::Kill | Disruption::Pause | Disruption::Partition | Disruption::HangDisk => {}
+            Disruption::FillDisk(leaves_mib) => {
+                machines.for_each(|machine| machine.fill_disk(leaves_mib << 20))
+            }
+            Disruption::Kill | Disruption::Pause | Disruption::Partition | Disruption::HangDisk => {
+            }
         }
         self.faults.push((disruption, nodes));
         self.apply();
@@ -149,9 +160,11 @@ impl ActiveFaults {
     }
 
     fn are_partitioned(&self, one: NodeId, other: NodeId) -> bool {
-        let mut partitions = self.faults.iter().filter(|(disruption, _)| *disruption == Disruption::Partition);
+        let mut partitions =
+            self.faults.iter().filter(|(disruption, _)| *disruption == Disruption::Partition);
         let separates = |nodes: &BTreeSet<NodeId>| {
-            nodes.contains(&one) != nodes.contains(&other) || nodes.len() == self.cluster.nodes.len()
+            nodes.contains(&one) != nodes.contains(&other)
+                || nodes.len() == self.cluster.nodes.len()
         };
         one != other && partitions.any(|(_, nodes)| separates(nodes))
     }
@@ -174,7 +187,9 @@ impl ActiveFaults {
                 disk_hangs: self.hits(*id, |it| it == Disruption::HangDisk),
                 disk_is_filled: self.hits(*id, |it| matches!(it, Disruption::FillDisk(_))),
                 incarnation: before.incarnation + u32::from(starts),
-                reaches: ids().filter(|peer| runs(*peer) && !self.are_partitioned(*id, *peer)).collect(),
+                reaches: ids()
+                    .filter(|peer| runs(*peer) && !self.are_partitioned(*id, *peer))
+                    .collect(),
             };
             if (now.disk_hangs, now.disk_is_filled) != (before.disk_hangs, before.disk_is_filled) {
                 node.machine.change_disk(|disk| {

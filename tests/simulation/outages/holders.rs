@@ -24,7 +24,11 @@ fn creation(lease: Option<LeaseId>) -> Action {
 /// Creates the lease for [`hold_in_cp`], in a healthy cluster.
 pub async fn create_in_cp(cluster: &Cluster) -> anyhow::Result<LeaseId> {
     let lease: LeaseId = "through-outages".parse()?;
-    cluster.client.call(Call::execute(Mode::Cp, &creation(Some(lease.clone())))).await.context("no lease")?;
+    cluster
+        .client
+        .call(Call::execute(Mode::Cp, &creation(Some(lease.clone()))))
+        .await
+        .context("no lease")?;
     Ok(lease)
 }
 
@@ -38,7 +42,10 @@ pub async fn hold_in_cp(cluster: Arc<Cluster>, lease: LeaseId) -> anyhow::Error 
             let lease = lease.clone();
             keep_alives.spawn(async move {
                 caller
-                    .call(Call::keep_alive(Mode::Cp, &lease, &[], &[]), &CallOptions::with_timeout(CALL_TIMEOUT))
+                    .call(
+                        Call::keep_alive(Mode::Cp, &lease, &[], &[]),
+                        &CallOptions::with_timeout(CALL_TIMEOUT),
+                    )
                     .await
             });
         }
@@ -65,7 +72,8 @@ pub async fn hold_in_ap(
     for round in 0.. {
         sleep(KEEP_ALIVE_PERIOD).await;
         if health.has_changed().unwrap_or(false) {
-            let running = health.borrow_and_update().clone().into_iter().filter(|(_, health)| health.runs());
+            let running =
+                health.borrow_and_update().clone().into_iter().filter(|(_, health)| health.runs());
             node = running.map(|(id, _)| id).choose(&mut random).unwrap_or(node);
         }
         let sent = Instant::now();
@@ -77,10 +85,15 @@ pub async fn hold_in_ap(
             continue;
         };
         let tokens = [token];
-        held = match cluster.nodes[&node].caller.call(Call::keep_alive(Mode::Ap, &lease, &tokens, &[]), &options).await
+        held = match cluster.nodes[&node]
+            .caller
+            .call(Call::keep_alive(Mode::Ap, &lease, &tokens, &[]), &options)
+            .await
         {
             Ok(Ok(kept)) if kept.ended.is_empty() => Some((lease, token, sent)),
-            Ok(Ok(_)) => return anyhow!("a live lease of ap has lost its entry: {lease} at node {node}"),
+            Ok(Ok(_)) => {
+                return anyhow!("a live lease of ap has lost its entry: {lease} at node {node}");
+            }
             // A node beyond a partition need not know the lease.
             Ok(Err(_)) => None,
             Err(_) => Some((lease, token, renewed)),
@@ -95,7 +108,12 @@ async fn claim(cluster: &Cluster, node: NodeId, name: &str) -> Option<(LeaseId, 
     let options = CallOptions::with_timeout(KEEP_ALIVE_PERIOD);
     let created = caller.call(Call::execute(Mode::Ap, &creation(None)), &options).await.ok()?;
     let Outcome::LeaseCreated { lease, .. } = created.value else { return None };
-    let register = Action::register(name.parse().ok()?, "holder".parse().ok()?, Meta::empty(), Some(lease.clone()));
+    let register = Action::register(
+        name.parse().ok()?,
+        "holder".parse().ok()?,
+        Meta::empty(),
+        Some(lease.clone()),
+    );
     let registered = caller.call(Call::execute(Mode::Ap, &register), &options).await.ok()?;
     let Outcome::Granted { entry, .. } = registered.value else { return None };
     Some((lease, entry.token))

@@ -56,7 +56,10 @@ impl Outages {
 
     /// Returns the plans that lack one episode, or the bulk writer.
     pub fn simpler(&self) -> Vec<Self> {
-        let without = |at| Self { episodes: [&self.episodes[..at], &self.episodes[at + 1..]].concat(), ..*self };
+        let without = |at| Self {
+            episodes: [&self.episodes[..at], &self.episodes[at + 1..]].concat(),
+            ..*self
+        };
         let quiet = self.has_bulk_writer.then(|| Self { has_bulk_writer: false, ..self.clone() });
         (0..self.episodes.len()).map(without).chain(quiet).collect()
     }
@@ -71,7 +74,12 @@ impl Outages {
         let mut tasks = JoinSet::new();
         tasks.spawn(holders::hold_in_cp(cluster.clone(), holders::create_in_cp(cluster).await?));
         for id in cluster.nodes.keys() {
-            tasks.spawn(holders::hold_in_ap(cluster.clone(), *id, faults.subscribe(), cluster.simulation.fork()));
+            tasks.spawn(holders::hold_in_ap(
+                cluster.clone(),
+                *id,
+                faults.subscribe(),
+                cluster.simulation.fork(),
+            ));
             tasks.spawn(checks::watch_ap(cluster.clone(), *id, faults.subscribe()));
             tasks.spawn(checks::watch_limits(cluster.clone(), *id, faults.subscribe(), memory));
         }
@@ -85,7 +93,9 @@ impl Outages {
                 bulk.delete_all().await?;
             }
             // Space returns by itself.
-            try_join_all(cluster.nodes.keys().map(|id| checks::write_in_time(cluster, *id, false))).await.map(drop)
+            try_join_all(cluster.nodes.keys().map(|id| checks::write_in_time(cluster, *id, false)))
+                .await
+                .map(drop)
         };
         tokio::select! {
             biased;
@@ -94,15 +104,22 @@ impl Outages {
         }
     }
 
-    async fn play(&self, cluster: &Cluster, faults: &mut ActiveFaults, episode: &Episode) -> anyhow::Result<()> {
+    async fn play(
+        &self,
+        cluster: &Cluster,
+        faults: &mut ActiveFaults,
+        episode: &Episode,
+    ) -> anyhow::Result<()> {
         for (step, pause_ms) in episode.pauses_ms.into_iter().enumerate() {
             match step {
                 0 | 1 => faults.begin(episode.faults[step]).await,
                 2 => faults.end(episode.ends_first),
                 _ => faults.end(0),
             }
-            let (progress, ()) =
-                tokio::join!(self.check_progress(cluster, faults), sleep(Duration::from_millis(pause_ms)));
+            let (progress, ()) = tokio::join!(
+                self.check_progress(cluster, faults),
+                sleep(Duration::from_millis(pause_ms))
+            );
             progress?;
         }
         Ok(())
@@ -111,7 +128,10 @@ impl Outages {
     /// Checks that each node of a healthy quorum takes a write in time, if there is such a quorum.
     async fn check_progress(&self, cluster: &Cluster, faults: &ActiveFaults) -> anyhow::Result<()> {
         let quorum = faults.healthy_quorum();
-        try_join_all(quorum.into_iter().map(|id| checks::write_in_time(cluster, id, self.has_bulk_writer))).await?;
+        try_join_all(
+            quorum.into_iter().map(|id| checks::write_in_time(cluster, id, self.has_bulk_writer)),
+        )
+        .await?;
         Ok(())
     }
 }
@@ -121,10 +141,15 @@ impl Episode {
     /// the leader.
     fn draw(random: &mut Random) -> Self {
         use Target::{All, Followers, Leader, Minority};
-        let first = pick(random, &[Minority, Minority, Minority, Minority, Followers, Followers, Leader, All]);
-        let second = pick(random, &[Leader, Leader, Leader, Leader, Leader, Minority, Followers, All]);
+        let first = pick(
+            random,
+            &[Minority, Minority, Minority, Minority, Followers, Followers, Leader, All],
+        );
+        let second =
+            pick(random, &[Leader, Leader, Leader, Leader, Leader, Minority, Followers, All]);
         Self {
-            faults: [first, second].map(|target| Outage { disruption: Disruption::draw(random), target }),
+            faults: [first, second]
+                .map(|target| Outage { disruption: Disruption::draw(random), target }),
             ends_first: pick(random, &[0, 0, 0, 1]),
             pauses_ms: std::array::from_fn(|_| pick(random, &[200, 1_000, 3_000, 8_000])),
         }
@@ -133,7 +158,11 @@ impl Episode {
 
 impl fmt::Display for Outages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "  then outages, {} a bulk writer:", if self.has_bulk_writer { "with" } else { "without" })?;
+        writeln!(
+            f,
+            "  then outages, {} a bulk writer:",
+            if self.has_bulk_writer { "with" } else { "without" }
+        )?;
         self.episodes.iter().try_for_each(|episode| writeln!(f, "    {episode:?}"))
     }
 }

@@ -16,7 +16,9 @@ use super::simulated;
 fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
-        let client = |urls: &[&str], ms| nodes.client_of(urls, Mode::Cp).with_timeout(Duration::from_millis(ms));
+        let client = |urls: &[&str], ms| {
+            nodes.client_of(urls, Mode::Cp).with_timeout(Duration::from_millis(ms))
+        };
         let silent = nodes.cut_proxy(1).await;
         let both = client(&[&silent.url, nodes.url(1)], 6_000);
         assert_eq!(both.whereis("nobody").await, Ok(None));
@@ -28,13 +30,17 @@ fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
         let begun = Instant::now();
         let unknown = alone.register("y", "a").send().await;
         assert!(
-            matches!(&unknown, Err(error @ Error::Unknown(_)) if error.cause() == Some(&Cause::TimedOut)),
+            matches!(
+                &unknown,
+                Err(error @ Error::Unknown(_)) if error.cause() == Some(&Cause::TimedOut)
+            ),
             "{unknown:?}"
         );
         assert_eq!(alone.whereis("y").await.unwrap_err().cause(), Some(&Cause::TimedOut));
         // A takeover is not safe to repeat. If a server freezes once it has got it, no other gets
         // it.
-        let freezing = test.world().network.bind(SocketAddr::new(test.machine().ip(), 7401)).await.unwrap();
+        let freezing =
+            test.world().network.bind(SocketAddr::new(test.machine().ip(), 7401)).await.unwrap();
         let unsafe_both = client(&[&format!("http://{}", freezing.at), nodes.url(1)], 2_000);
         let answer_once = async {
             let mut stream = freezing.streams.lock().await.accept().await.unwrap();
@@ -42,14 +48,18 @@ fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
             let lives = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
             stream.writer.write_all(lives).await.unwrap();
         };
-        let takeover = Action::register(text("z"), text("a"), Meta::empty(), None).with_condition(Condition::Takeover);
+        let takeover = Action::register(text("z"), text("a"), Meta::empty(), None)
+            .with_condition(Condition::Takeover);
         let (unknown, ()) = tokio::join!(unsafe_both.execute(&takeover), answer_once);
         assert!(matches!(unknown, Err(Error::Unknown(_))), "{unknown:?}");
         assert_eq!(both.whereis("z").await, Ok(None));
         let nobody = client(&[&format!("http://{}:9", nodes.machine(1).ip())], 600);
         let error = nobody.register("x", "a").send().await.unwrap_err();
         assert!(
-            matches!(&error, Error::NotApplied(causes) if matches!(causes.first(), Cause::Unreachable(_))),
+            matches!(
+                &error,
+                Error::NotApplied(causes) if matches!(causes.first(), Cause::Unreachable(_))
+            ),
             "{error}"
         );
         assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());

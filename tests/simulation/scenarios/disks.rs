@@ -21,7 +21,9 @@ async fn register(nodes: &Nodes, id: NodeId, name: &str) -> Answer {
 /// Registers or overwrites 32 names with half a megabyte of metas.
 async fn write_batch(nodes: &Nodes, id: NodeId, batch: usize, fill: char) -> Answer {
     let meta = fill.to_string().repeat(16_000);
-    let command = |at| format!(r#"{{"register":{{"name":"{batch}/{at}","owner":"o","meta":{{"x":"{meta}"}}}}}}"#);
+    let command = |at| {
+        format!(r#"{{"register":{{"name":"{batch}/{at}","owner":"o","meta":{{"x":"{meta}"}}}}}}"#)
+    };
     send_batch(nodes, id, command).await
 }
 
@@ -31,7 +33,14 @@ async fn delete_batch(nodes: &Nodes, id: NodeId, batch: usize) -> Answer {
 
 async fn send_batch(nodes: &Nodes, id: NodeId, command: impl Fn(usize) -> String) -> Answer {
     let commands = (0..32).map(command).collect::<Vec<_>>().join(",");
-    nodes.call(id, "POST", "/v1/cp/batch?timeout_ms=2000", &format!(r#"{{"commands":[{commands}]}}"#)).await
+    nodes
+        .call(
+            id,
+            "POST",
+            "/v1/cp/batch?timeout_ms=2000",
+            &format!(r#"{{"commands":[{commands}]}}"#),
+        )
+        .await
 }
 
 /// Returns the leader of three nodes, and its two followers.
@@ -46,7 +55,11 @@ fn make_room(nodes: &Nodes, id: NodeId) {
 
 #[track_caller]
 fn assert_not_applied(answer: &Answer, status: u16) {
-    assert_eq!((answer.status, answer.json()["outcome"].as_str()), (status, Some("not_applied")), "{answer:?}");
+    assert_eq!(
+        (answer.status, answer.json()["outcome"].as_str()),
+        (status, Some("not_applied")),
+        "{answer:?}"
+    );
 }
 
 #[test]
@@ -78,7 +91,8 @@ fn s4_a_leader_with_a_full_disk_hands_over_and_rejects_nothing() {
         let [full, other, _] = roles(&nodes).await;
         nodes.machine(full).fill_disk(0);
         for at in 0..100 {
-            let answer = nodes.surely(other, "PUT", &format!("/v1/cp/names/{at}"), r#"{"owner":"o"}"#).await;
+            let answer =
+                nodes.surely(other, "PUT", &format!("/v1/cp/names/{at}"), r#"{"owner":"o"}"#).await;
             assert!(answer.status < 300, "{answer:?}");
             sleep(Duration::from_millis(100)).await;
         }
@@ -121,14 +135,20 @@ fn s4_a_disk_that_is_too_small_for_the_table_stops_one_node_until_the_table_has_
 fn s5_a_node_starts_ap_on_a_full_disk_and_cp_when_there_is_room() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        assert_eq!(nodes.call(1, "PUT", "/v1/ap/names/a?w=3", r#"{"owner":"o"}"#).await.status, 201);
+        assert_eq!(
+            nodes.call(1, "PUT", "/v1/ap/names/a?w=3", r#"{"owner":"o"}"#).await.status,
+            201
+        );
         nodes.kill(3);
         nodes.machine(3).fill_disk(0);
         nodes.start(3);
         assert_eq!(nodes.surely(3, "GET", "/v1/ap/names/a", "").await.status, 200);
         assert_not_applied(&register(&nodes, 3, "b").await, 503);
         let status = nodes.status(3).await;
-        assert!(status["disk"]["full"] == true && status["nodes"].as_array().unwrap().len() == 3, "{status}");
+        assert!(
+            status["disk"]["full"] == true && status["nodes"].as_array().unwrap().len() == 3,
+            "{status}"
+        );
 
         make_room(&nodes, 3);
         nodes.wait_ready(3).await;
@@ -141,7 +161,9 @@ fn s5_a_node_that_is_restarted_on_a_full_disk_does_not_look_healthy() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let [leader, full, _] = roles(&nodes).await;
-        let is_stalled = async || nodes.status(leader).await["nodes"][full as usize - 1]["disk_stalled_ms"].is_u64();
+        let is_stalled = async || {
+            nodes.status(leader).await["nodes"][full as usize - 1]["disk_stalled_ms"].is_u64()
+        };
         nodes.machine(full).fill_disk(0);
         sleep(Duration::from_secs(8)).await;
         nodes.kill(full);
@@ -167,7 +189,13 @@ fn c15_a_leader_whose_disk_hangs_resigns_although_a_follower_needs_that_disk() {
         nodes.machine(leader).change_disk(|disk| disk.hangs = true);
         nodes.start(lagging);
         let began = Instant::now();
-        assert!(nodes.surely(other, "PUT", "/v1/cp/names/a?timeout_ms=1000", r#"{"owner":"o"}"#).await.status < 300);
+        assert!(
+            nodes
+                .surely(other, "PUT", "/v1/cp/names/a?timeout_ms=1000", r#"{"owner":"o"}"#)
+                .await
+                .status
+                < 300
+        );
         assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
     });
 }
@@ -177,7 +205,8 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let [leader, followers @ ..] = roles(&nodes).await;
-        let set_hanging = |hangs| followers.map(|id| nodes.machine(id).change_disk(|disk| disk.hangs = hangs));
+        let set_hanging =
+            |hangs| followers.map(|id| nodes.machine(id).change_disk(|disk| disk.hangs = hangs));
         set_hanging(true);
         let answers = join_all((0..8).map(|batch| write_batch(&nodes, leader, batch, 'a'))).await;
         let unknown = answers.iter().filter(|answer| answer.status == 504).count();
@@ -235,7 +264,8 @@ fn a_follower_that_a_new_leader_needs_does_not_keep_all_that_it_lacked_in_memory
         nodes.start(lagging);
 
         let watching = async {
-            while nodes.nodes[&lagging].insight().is_none_or(|insight| insight.log_bytes <= 8 << 20) {
+            while nodes.nodes[&lagging].insight().is_none_or(|insight| insight.log_bytes <= 8 << 20)
+            {
                 sleep(Duration::from_millis(1)).await;
             }
         };
@@ -267,7 +297,10 @@ fn a_follower_that_loses_power_while_it_installs_a_snapshot_soon_gets_another() 
         for syncs in 0..25 {
             nodes.kill(follower);
             for name in 0..30 {
-                assert_eq!(register(&nodes, leader, &format!("name-{syncs}-{name}")).await.status, 201);
+                assert_eq!(
+                    register(&nodes, leader, &format!("name-{syncs}-{name}")).await.status,
+                    201
+                );
             }
             assert_eq!(nodes.call(leader, "POST", "/v1/cluster/snapshot", "").await.status, 200);
             sleep(Duration::from_secs(3)).await;
@@ -289,9 +322,11 @@ fn a_follower_that_loses_power_while_it_appends_entries_catches_up_immediately()
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let leader = nodes.leader_known_to(1).await;
         let follower = leader % 3 + 1;
-        let register =
-            async |name| nodes.call(leader, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).await;
-        let (is_blocked, _) = tokio::join!(nodes.machine(follower).block_syncs_after(0), register("before"));
+        let register = async |name| {
+            nodes.call(leader, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).await
+        };
+        let (is_blocked, _) =
+            tokio::join!(nodes.machine(follower).block_syncs_after(0), register("before"));
         assert!(is_blocked);
         sleep(Duration::from_millis(50)).await;
         nodes.machine(follower).cut_power();

@@ -25,7 +25,10 @@ fn a_name_has_one_holder_and_the_next_candidate_gets_it_at_once() {
             let election = |owner: &str| Election::new(&client, "leader", owner).unwrap().ttl(TTL);
             let first = election("a").campaign().await.unwrap();
             let taken = election("b").try_now().await.unwrap_err();
-            assert!(matches!(taken.refusal(), Some(Refusal::NameTaken { current }) if current.token == first.token()));
+            assert!(matches!(
+                taken.refusal(),
+                Some(Refusal::NameTaken { current }) if current.token == first.token()
+            ));
             // The candidate that failed has revoked its lease.
             assert_eq!(client.leases(Page::default()).await.unwrap().items.len(), 1);
             let next = tokio::spawn({
@@ -57,8 +60,11 @@ fn a_candidate_does_not_wait_for_a_name_that_its_own_lease_has() {
             // The name passes to the candidate without ever being free, as it does when a grant
             // whose response was lost wins a conflict.
             let lease = client.leases(Page::default()).await.unwrap().items.remove(0).lease;
-            let granted = client.register("leader", "b").lease(&lease).takeover().send().await.unwrap();
-            let held = timeout(Duration::from_secs(1), candidate).await.expect("the candidate waits for itself");
+            let granted =
+                client.register("leader", "b").lease(&lease).takeover().send().await.unwrap();
+            let held = timeout(Duration::from_secs(1), candidate)
+                .await
+                .expect("the candidate waits for itself");
             assert_eq!(held.unwrap().unwrap().token(), granted.entry.token, "{mode}");
         }
     });
@@ -68,7 +74,9 @@ fn a_candidate_does_not_wait_for_a_name_that_its_own_lease_has() {
 fn a_holder_finds_out_whatever_has_ended_its_name() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
-        let cases = Mode::ALL.into_iter().flat_map(|mode| ["takeover", "unregister", "again"].map(|way| (mode, way)));
+        let cases = Mode::ALL
+            .into_iter()
+            .flat_map(|mode| ["takeover", "unregister", "again"].map(|way| (mode, way)));
         let cases = cases.map(async |(mode, way)| {
             let client = client(&nodes, mode);
             // Before the first keep-alive, so that no answer ever shows the name.
@@ -82,10 +90,15 @@ fn a_holder_finds_out_whatever_has_ended_its_name() {
                 // has.
                 client.register(way, "a").lease(&held.lease().id()).send().await.unwrap();
             }
-            let ended = HeldEntryLoss::Taken(Box::new(NameLoss::Ended { was: held.granted().entry.holder.clone() }));
+            let ended = HeldEntryLoss::Taken(Box::new(NameLoss::Ended {
+                was: held.granted().entry.holder.clone(),
+            }));
             assert_eq!(timeout(SOON, held.lost()).await, Ok(ended.clone()), "{mode} {way}");
             assert_eq!(held.lost().await, ended, "a loss is final");
-            assert!(!held.is_held() && held.remaining().is_zero() && held.lease().is_held(), "{mode} {way}");
+            assert!(
+                !held.is_held() && held.remaining().is_zero() && held.lease().is_held(),
+                "{mode} {way}"
+            );
         });
         join_all(cases).await;
     });
@@ -103,7 +116,10 @@ fn one_ended_name_among_thousands_is_found_and_the_others_stay() {
             let names = (0..1_200).map(|at| format!("n{at}")).collect::<Vec<_>>();
             let mut granted = Vec::new();
             for names in names.chunks(50) {
-                granted.extend(join_all(names.iter().map(|name| lease.register(name.as_str(), "a", "{}"))).await);
+                granted.extend(
+                    join_all(names.iter().map(|name| lease.register(name.as_str(), "a", "{}")))
+                        .await,
+                );
             }
             lease.release(granted[0].as_ref().unwrap()).await.unwrap();
             for name in ["n1199", "n7"] {
@@ -112,7 +128,10 @@ fn one_ended_name_among_thousands_is_found_and_the_others_stay() {
                 assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Ended { was }));
             }
             assert!(lease.is_held());
-            assert_eq!((client.whereis("n0").await, client.whereis("n7").await), (Ok(None), Ok(None)));
+            assert_eq!(
+                (client.whereis("n0").await, client.whereis("n7").await),
+                (Ok(None), Ok(None))
+            );
         });
         join_all(cases).await;
     });
@@ -129,13 +148,19 @@ fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
             let listed = async || client.membership("room", "alice").await.unwrap();
             let tab = async |meta: &str| {
                 let (client, events) = nodes.client_with_events(&[nodes.url(1)], mode);
-                (Group::new(&client, "room").unwrap().join("alice", meta, ttl).await.unwrap(), events)
+                (
+                    Group::new(&client, "room").unwrap().join("alice", meta, ttl).await.unwrap(),
+                    events,
+                )
             };
             let is_twin = |event: &ClientEvent| matches!(event, ClientEvent::Twin(_));
             let (first, mut events) = tab(r#"{"tab":1}"#).await;
             let (second, mut second_events) = tab(r#"{"tab":2}"#).await;
             events.wait_for(is_twin).await;
-            assert!(timeout(ttl, second_events.wait_for(|_| true)).await.is_err(), "{mode}: they fight");
+            assert!(
+                timeout(ttl, second_events.wait_for(|_| true)).await.is_err(),
+                "{mode}: they fight"
+            );
             assert_eq!(listed().await.unwrap().revision, second.entry().unwrap().revision);
             second.leave().await.unwrap();
             events.wait_for(is_restored).await;

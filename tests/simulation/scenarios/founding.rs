@@ -7,7 +7,8 @@ use bytes::BytesMut;
 use quorate_api::NodeId;
 use quorate_server::Config;
 use quorate_server::internals::net::{
-    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
+    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame,
+    to_payload,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
@@ -29,8 +30,14 @@ fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
     for (survivor, lost) in [(3, [1, 2]), (1, [2, 3])] {
         simulated(async |simulation, test| {
             let nodes = Nodes::new(&simulation, &test, 3).await;
-            assert_eq!(nodes.call(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await.status, 201);
-            until("the survivor has it", async || nodes.call(survivor, "GET", KEPT, "").await.status == 200).await;
+            assert_eq!(
+                nodes.call(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await.status,
+                201
+            );
+            until("the survivor has it", async || {
+                nodes.call(survivor, "GET", KEPT, "").await.status == 200
+            })
+            .await;
             for id in lost {
                 lose_disk(&nodes, id);
             }
@@ -42,7 +49,11 @@ fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
                 assert!(nodes.says_unready(id, EMPTY).await);
                 for path in [KEPT, "/v1/ap/names/kept"] {
                     let answer = nodes.call(id, "GET", path, "").await;
-                    assert_eq!((answer.status, answer.json()["code"].as_str()), (503, Some("starting")), "{path}");
+                    assert_eq!(
+                        (answer.status, answer.json()["code"].as_str()),
+                        (503, Some("starting")),
+                        "{path}"
+                    );
                 }
                 assert_eq!(nodes.call(id, "GET", "/livez", "").await.status, 200);
             }
@@ -60,7 +71,10 @@ fn a_node_joins_after_the_founders_were_replaced_at_their_addresses() {
         // meanwhile.
         let body = format!(r#"{{"owner":"o","meta":{{"text":"{}"}}}}"#, "x".repeat(15_000));
         for at in 0..150 {
-            assert_eq!(nodes.surely(2, "PUT", &format!("/v1/cp/names/n{at}"), &body).await.status, 201);
+            assert_eq!(
+                nodes.surely(2, "PUT", &format!("/v1/cp/names/n{at}"), &body).await.status,
+                201
+            );
         }
         simulation.set_latency(15);
         for id in [1, 3] {
@@ -82,13 +96,18 @@ async fn register_kept(nodes: &Nodes) {
 
 /// Starts a cluster whose nodes listen for two seconds before they found one, and lets two join.
 async fn grown_cluster(simulation: &Simulation, test: &Process, founders: usize) -> Nodes {
-    let mut nodes = Nodes::unstarted(simulation, test, founders, |config| config.found_after = Duration::from_secs(2));
+    let mut nodes = Nodes::unstarted(simulation, test, founders, |config| {
+        config.found_after = Duration::from_secs(2)
+    });
     nodes.start_and_wait().await;
     let later = [nodes.join(), nodes.join()];
     register_kept(&nodes).await;
     for id in later {
         nodes.wait_ready(id).await;
-        until("the later nodes have it", async || nodes.call(id, "GET", KEPT, "").await.status == 200).await;
+        until("the later nodes have it", async || {
+            nodes.call(id, "GET", KEPT, "").await.status == 200
+        })
+        .await;
     }
     nodes
 }
@@ -102,13 +121,19 @@ fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
         nodes.wait_unready(1, &format!("no answer from {}", nodes.nodes[&3].peer_address())).await;
         let misfits: [(fn(&mut Config), _); 3] = [
             (|config| config.seeds.swap(1, 2), "different --seeds"),
-            (|config| config.cluster_id = Some("blue".into()), "founds none, since it has --cluster-id blue"),
+            (
+                |config| config.cluster_id = Some("blue".into()),
+                "founds none, since it has --cluster-id blue",
+            ),
             (|config| config.name = Some("node-2".into()), "are both node node-2"),
         ];
         for (misfit, why) in misfits {
             nodes.start_with(3, misfit);
             nodes.wait_unready(1, why).await;
-            until("every log says why", async || (1..=3).all(|id| nodes.machine(id).has_logged(why))).await;
+            until("every log says why", async || {
+                (1..=3).all(|id| nodes.machine(id).has_logged(why))
+            })
+            .await;
             nodes.kill(3);
         }
         nodes.start(3);
@@ -123,7 +148,12 @@ fn a_lone_node_that_lost_its_disk_founds_nothing_beside_the_cluster_that_it_grew
     simulated(async |simulation, test| {
         let nodes = grown_cluster(&simulation, &test, 1).await;
         until("all three vote", async || {
-            nodes.status(1).await["nodes"].as_array().unwrap().iter().filter(|node| node["role"] != "learner").count()
+            nodes.status(1).await["nodes"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(|node| node["role"] != "learner")
+                .count()
                 == 3
         })
         .await;
@@ -186,7 +216,8 @@ async fn lie(process: Process, at: SocketAddr) -> String {
         let mut stream = port.streams.lock().await.accept().await.unwrap();
         let why = "you were removed from this cluster, which is final".to_owned();
         let mut answer = BytesMut::new();
-        encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut answer).unwrap();
+        encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut answer)
+            .unwrap();
         tokio::spawn(async move {
             stream.writer.write_all(&answer).await?;
             // Read to the end, or the answer might be lost.
@@ -213,9 +244,11 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
         let nine = simulation.add_machine("node 9");
         let cluster = cluster_of(&nodes).await;
         // It is honest until it is a member.
-        let seeds = nodes.nodes.values().map(|node| node.peer_address().to_string()).collect::<Vec<_>>();
+        let seeds =
+            nodes.nodes.values().map(|node| node.peer_address().to_string()).collect::<Vec<_>>();
         nine.start(|process| async move {
-            crate::clusters::links::join_as_learner(&bind(&process, cluster, 9).await, &seeds).await;
+            crate::clusters::links::join_as_learner(&bind(&process, cluster, 9).await, &seeds)
+                .await;
             std::future::pending().await
         });
         let at = SocketAddr::new(nine.ip(), 7501);
@@ -223,7 +256,9 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
         nine.kill();
         nine.start(move |process| lie(process, at));
         until("node 9 has said that they were removed", async || {
-            nodes.status(1).await["nodes"][3]["refused"].as_str().is_some_and(|why| why.contains("removed"))
+            nodes.status(1).await["nodes"][3]["refused"]
+                .as_str()
+                .is_some_and(|why| why.contains("removed"))
         })
         .await;
         sleep(A_WHILE).await;

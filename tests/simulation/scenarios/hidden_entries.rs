@@ -8,11 +8,15 @@ fn a_hidden_lease_is_refused_and_its_id_makes_a_new_lease_without_the_old_entrie
     simulated(async |simulation, test| {
         const BOUND: &str = r#"{"owner":"o","lease":"l"}"#;
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        assert_eq!(nodes.call(1, "POST", "/v1/ap/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await.status, 201);
+        assert_eq!(
+            nodes.call(1, "POST", "/v1/ap/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await.status,
+            201
+        );
         assert_eq!(nodes.call(1, "PUT", "/v1/ap/names/x?w=3", BOUND).await.status, 201);
         nodes.cut_off(1);
         let ask = async |method, path, body| nodes.call(2, method, path, body).await;
-        until("the name is hidden", async || ask("GET", "/v1/ap/names/x", "").await.status == 404).await;
+        until("the name is hidden", async || ask("GET", "/v1/ap/names/x", "").await.status == 404)
+            .await;
         assert_eq!(ask("GET", "/v1/ap/names/x?include=hidden", "").await.status, 200);
         let calls = [
             ("POST", "/v1/ap/leases/l/keepalive", ""),
@@ -21,9 +25,16 @@ fn a_hidden_lease_is_refused_and_its_id_makes_a_new_lease_without_the_old_entrie
         ];
         for (method, path, body) in calls {
             let refused = ask(method, path, body).await;
-            assert_eq!((refused.status, refused.json()["code"].as_str()), (404, Some("lease_unknown")), "{path}");
+            assert_eq!(
+                (refused.status, refused.json()["code"].as_str()),
+                (404, Some("lease_unknown")),
+                "{path}"
+            );
         }
-        assert_eq!(ask("POST", "/v1/ap/leases", r#"{"ttl_ms":60000,"lease":"l"}"#).await.status, 201);
+        assert_eq!(
+            ask("POST", "/v1/ap/leases", r#"{"ttl_ms":60000,"lease":"l"}"#).await.status,
+            201
+        );
         assert_eq!(ask("GET", "/v1/ap/names/x?include=hidden", "").await.status, 404);
     });
 }
@@ -32,10 +43,15 @@ fn a_hidden_lease_is_refused_and_its_id_makes_a_new_lease_without_the_old_entrie
 fn a_read_from_more_nodes_than_the_cluster_has_is_malformed() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let read = async |r: usize| nodes.call(1, "GET", &format!("/v1/ap/names?consistency=quorum&r={r}"), "").await;
+        let read = async |r: usize| {
+            nodes.call(1, "GET", &format!("/v1/ap/names?consistency=quorum&r={r}"), "").await
+        };
         until("all three can be asked", async || read(3).await.status == 200).await;
         let refused = read(4).await;
         assert_eq!(refused.status, 400, "{refused:?}");
-        assert_eq!(refused.json()["detail"], "r=4 is more than the cluster's size: use r=3 at most");
+        assert_eq!(
+            refused.json()["detail"],
+            "r=4 is more than the cluster's size: use r=3 at most"
+        );
     });
 }

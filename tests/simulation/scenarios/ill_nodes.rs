@@ -19,11 +19,17 @@ async fn register(nodes: &Nodes, id: NodeId, name: &str) -> Answer {
 
 /// Repeats a registration until it is acknowledged.
 async fn write(nodes: &Nodes, id: NodeId, name: &str) {
-    until("a write is acknowledged", async || matches!(register(nodes, id, name).await.status, 200 | 201)).await;
+    until("a write is acknowledged", async || {
+        matches!(register(nodes, id, name).await.status, 200 | 201)
+    })
+    .await;
 }
 
 async fn create_lease(nodes: &Nodes) {
-    assert_eq!(nodes.call(1, "POST", "/v1/cp/leases", r#"{"ttl_ms":60000,"lease":"l"}"#).await.status, 201);
+    assert_eq!(
+        nodes.call(1, "POST", "/v1/cp/leases", r#"{"ttl_ms":60000,"lease":"l"}"#).await.status,
+        201
+    );
 }
 
 fn slow_all_disks_down(nodes: &Nodes) {
@@ -80,7 +86,13 @@ fn c14_at_a_round_trip_of_250_ms_a_leader_stays_and_serves_and_is_replaced() {
         nodes.set_links(&BrokenLinks { delay, ..BrokenLinks::default() });
         for id in 1..=3 {
             assert_eq!(register(&nodes, id, &format!("n{id}")).await.status, 201);
-            assert_eq!(nodes.call(id, "GET", &format!("/v1/cp/names/n{id}?timeout_ms=9000"), "").await.status, 200);
+            assert_eq!(
+                nodes
+                    .call(id, "GET", &format!("/v1/cp/names/n{id}?timeout_ms=9000"), "")
+                    .await
+                    .status,
+                200
+            );
             assert_eq!(nodes.call(id, "POST", KEEP_ALIVE, "").await.status, 200);
         }
         assert_eq!(nodes.status(1).await["term"], term);
@@ -126,7 +138,8 @@ fn c8_a_node_that_was_restarted_alone_does_not_call_its_state_fresh() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         write(&nodes, 1, "x").await;
-        let is_fresh = async || staleness(&nodes, 1).await.is_some_and(|age| age < Duration::from_secs(1));
+        let is_fresh =
+            async || staleness(&nodes, 1).await.is_some_and(|age| age < Duration::from_secs(1));
         until("the state is fresh", &is_fresh).await;
         // The followers first, so that node 1 ends with nothing in its log that is not committed.
         nodes.machine(2).kill();
@@ -150,7 +163,8 @@ fn c8_a_follower_that_hears_the_leader_and_applies_nothing_does_not_call_its_sta
         write(&nodes, well, "x").await;
         nodes.machine(ill).change_disk(|disk| disk.hangs = true);
         write(&nodes, well, "y").await;
-        let is_stale = async || staleness(&nodes, ill).await.is_some_and(|age| age > Duration::from_secs(2));
+        let is_stale =
+            async || staleness(&nodes, ill).await.is_some_and(|age| age > Duration::from_secs(2));
         until("the state is stale", is_stale).await;
         // It does hear the leader.
         write(&nodes, ill, "z").await;

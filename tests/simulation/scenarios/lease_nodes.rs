@@ -34,7 +34,9 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
         let keep_alive_for = async |time: Duration| {
             let began = Instant::now();
             while began.elapsed() < time {
-                let kept = nodes.surely(through, "POST", &format!("/v1/cp/leases/{lease}/keepalive"), "").await;
+                let kept = nodes
+                    .surely(through, "POST", &format!("/v1/cp/leases/{lease}/keepalive"), "")
+                    .await;
                 assert_eq!(kept.status, 200, "{kept:?}");
                 sleep(Duration::from_millis(50)).await;
             }
@@ -67,7 +69,10 @@ fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
             }
             count
         };
-        until("both names have arrived", async || shown_by("x").await + shown_by("left").await == 4).await;
+        until("both names have arrived", async || {
+            shown_by("x").await + shown_by("left").await == 4
+        })
+        .await;
         let keep = format!("/v1/ap/leases/{kept}/keepalive");
         assert_eq!(nodes.call(1, "POST", &keep, "").await.status, 200);
         let moving = async {
@@ -105,14 +110,23 @@ fn the_election_of_the_docs_works_in_both_modes() {
         for mode in ["ap", "cp"] {
             let first = lease(&nodes, 1, mode, Duration::from_secs(600), &["scheduler"]).await;
             let name = format!("/v1/{mode}/names/scheduler");
-            let token = nodes.surely(1, "GET", &name, "").await.json()["token"].as_str().unwrap().to_owned();
+            let token = nodes.surely(1, "GET", &name, "").await.json()["token"]
+                .as_str()
+                .unwrap()
+                .to_owned();
             let keep = format!("/v1/{mode}/leases/{first}/keepalive?token={token}");
             assert_eq!(nodes.surely(1, "POST", &keep, "").await.status, 200);
-            until("the name has arrived", async || nodes.surely(2, "GET", &name, "").await.status == 200).await;
+            until("the name has arrived", async || {
+                nodes.surely(2, "GET", &name, "").await.status == 200
+            })
+            .await;
 
             let second = lease(&nodes, 2, mode, Duration::from_secs(600), &[]).await;
-            let register =
-                async || nodes.surely(2, "PUT", &name, &format!(r#"{{"owner":"p","lease":"{second}"}}"#)).await;
+            let register = async || {
+                nodes
+                    .surely(2, "PUT", &name, &format!(r#"{{"owner":"p","lease":"{second}"}}"#))
+                    .await
+            };
             let refused = register().await;
             assert_eq!(refused.status, 409, "{refused:?}");
             let revision = refused.json()["current"]["revision"].as_str().unwrap().to_owned();
@@ -134,7 +148,10 @@ fn the_election_of_the_docs_works_in_both_modes() {
 }
 
 async fn wait_for_end(stream: &mut EventStream) {
-    let ended = async { while !stream.next().await.expect("the stream goes on").data.contains(r#""kind":"ended""#) {} };
+    let ended = async {
+        while !stream.next().await.expect("the stream goes on").data.contains(r#""kind":"ended""#) {
+        }
+    };
     timeout(SOON, ended).await.expect("the name ends");
 }
 
@@ -145,7 +162,8 @@ fn c1_all_that_a_lease_holds_ends_in_one_revision_on_every_watch() {
         let lease = lease(&nodes, 1, "cp", Duration::from_secs(3), &["n1", "n2", "n3"]).await;
         for at in 1..=3 {
             let body = format!("{{\"lease\":\"{lease}\"}}");
-            let joined = nodes.surely(at, "PUT", &format!("/v1/cp/groups/g/members/m{at}"), &body).await;
+            let joined =
+                nodes.surely(at, "PUT", &format!("/v1/cp/groups/g/members/m{at}"), &body).await;
             assert_eq!(joined.status, 201, "{joined:?}");
         }
         let mut messages = Vec::new();
@@ -155,14 +173,17 @@ fn c1_all_that_a_lease_holds_ends_in_one_revision_on_every_watch() {
             let mut granted = 0;
             let mut ended = Vec::new();
             while ended.is_empty() {
-                let event = timeout(SOON, stream.next()).await.unwrap().expect("the stream goes on");
+                let event =
+                    timeout(SOON, stream.next()).await.unwrap().expect("the stream goes on");
                 if event.event != "change" {
                     continue;
                 }
                 let data: serde_json::Value = serde_json::from_str(&event.data).unwrap();
                 let changes = data["changes"].as_array().unwrap();
-                let kinds =
-                    changes.iter().map(|change| change["kind"].as_str().unwrap().to_owned()).collect::<Vec<_>>();
+                let kinds = changes
+                    .iter()
+                    .map(|change| change["kind"].as_str().unwrap().to_owned())
+                    .collect::<Vec<_>>();
                 match kinds.iter().all(|kind| matches!(&**kind, "registered" | "joined")) {
                     true => granted += kinds.len(),
                     false => ended = kinds,
@@ -171,9 +192,16 @@ fn c1_all_that_a_lease_holds_ends_in_one_revision_on_every_watch() {
             }
             assert_eq!(granted, 6, "{messages:?}");
             ended.sort();
-            assert_eq!(ended, ["ended", "ended", "ended", "lease_expired", "left", "left", "left"], "{messages:?}");
+            assert_eq!(
+                ended,
+                ["ended", "ended", "ended", "lease_expired", "left", "left", "left"],
+                "{messages:?}"
+            );
         }
-        let last = messages.iter().filter(|(_, ended, _)| !ended.is_empty()).map(|(_, _, revision)| revision);
+        let last = messages
+            .iter()
+            .filter(|(_, ended, _)| !ended.is_empty())
+            .map(|(_, _, revision)| revision);
         let last = last.collect::<Vec<_>>();
         assert!(last.len() == 3 && last.iter().all(|revision| *revision == last[0]), "{last:?}");
     });

@@ -11,12 +11,19 @@ use super::simulated;
 
 /// Creates a lease of 5 s, and returns the leader.
 async fn create_lease(nodes: &Nodes) -> NodeId {
-    assert_eq!(nodes.surely(1, "POST", "/v1/cp/leases", r#"{"lease":"l","ttl_ms":5000}"#).await.status, 201);
+    assert_eq!(
+        nodes.surely(1, "POST", "/v1/cp/leases", r#"{"lease":"l","ttl_ms":5000}"#).await.status,
+        201
+    );
     nodes.leader().unwrap()
 }
 
 async fn lives(nodes: &Nodes, leader: NodeId) -> bool {
-    assert_eq!(nodes.leader(), Some(leader), "a new leader would give the lease its full ttl in any case");
+    assert_eq!(
+        nodes.leader(),
+        Some(leader),
+        "a new leader would give the lease its full ttl in any case"
+    );
     nodes.surely(leader, "GET", "/v1/cp/leases/l", "").await.status == 200
 }
 
@@ -41,7 +48,10 @@ fn c16_a_lease_gets_its_full_ttl_when_the_quorum_returns_and_again_after_a_keep_
             lose_quorum(&nodes, leader, 15).await;
             sleep(Duration::from_millis(4_500)).await;
             assert!(lives(&nodes, leader).await);
-            assert_eq!(nodes.call(leader, "POST", "/v1/cp/leases/l/keepalive", "").await.status, 200);
+            assert_eq!(
+                nodes.call(leader, "POST", "/v1/cp/leases/l/keepalive", "").await.status,
+                200
+            );
         }
     });
 }
@@ -85,7 +95,13 @@ fn h2_a_member_survives_an_outage_although_there_is_no_room_for_a_new_lease() {
 
         lose_quorum(&nodes, leader, 15).await;
         sleep(Duration::from_secs(20)).await;
-        assert_eq!(nodes.call(leader, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await.status, 507);
-        assert_eq!(nodes.surely(leader, "GET", "/v1/cp/groups/web/members/a", "").await.status, 200);
+        assert_eq!(
+            nodes.call(leader, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await.status,
+            507
+        );
+        assert_eq!(
+            nodes.surely(leader, "GET", "/v1/cp/groups/web/members/a", "").await.status,
+            200
+        );
     });
 }

@@ -39,7 +39,12 @@ impl Load {
             let name = format!("n{}", number % 7);
             let operation = match number % 5 {
                 0 => Operation::Unregister { name, token: None, result: None },
-                1 | 2 => Operation::Register { name, owner: format!("o{process:?}"), lease: None, result: None },
+                1 | 2 => Operation::Register {
+                    name,
+                    owner: format!("o{process:?}"),
+                    lease: None,
+                    result: None,
+                },
                 _ => Operation::Whereis { name, result: None },
             };
             let (id, caller) = {
@@ -49,7 +54,8 @@ impl Load {
             let mut system = RegistryClient::new(caller, Mode::Cp, Guarantees::default());
             let invoked = self.recorder.invoke(process, id, Side::Whole, &operation);
             let completion = system.call(&operation, Instant::now() + Duration::from_secs(1)).await;
-            self.succeeded.update(|count| count + usize::from(matches!(completion, Completion::Ok(_))));
+            self.succeeded
+                .update(|count| count + usize::from(matches!(completion, Completion::Ok(_))));
             self.recorder.complete(invoked, completion);
             sleep(Duration::from_millis(2)).await;
         }
@@ -69,9 +75,9 @@ async fn agree_on(nodes: &Nodes, voters: &[NodeId]) {
             let status = nodes.status(*observer).await;
             let seen = status["nodes"].as_array().unwrap();
             seen.iter().map(|node| node["id"].as_u64().unwrap()).eq(voters.iter().copied())
-                && seen
-                    .iter()
-                    .all(|node| node["role"] != "learner" && (node["state"] == "alive" || node["state"] == "me"))
+                && seen.iter().all(|node| {
+                    node["role"] != "learner" && (node["state"] == "alive" || node["state"] == "me")
+                })
         })
         .await;
     }
@@ -133,7 +139,12 @@ fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
         let four = nodes.join();
         let cut = [(four, follower), (follower, four)].into();
         nodes.set_links(&quorate_referee::BrokenLinks { cut, ..Default::default() });
-        nodes.wait_unready(four, &format!("reaches the member at {}", nodes.nodes[&follower].peer_address())).await;
+        nodes
+            .wait_unready(
+                four,
+                &format!("reaches the member at {}", nodes.nodes[&follower].peer_address()),
+            )
+            .await;
         // A member that is dead for all is no obstacle to joining, only to getting a vote (T12).
         nodes.kill(follower);
         nodes.wait_unready(four, "stays a learner").await;

@@ -35,12 +35,26 @@ fn assert_full(answer: &Answer) {
 }
 
 /// Creates a lease with so many members of 16 KB. Returns the first response that is no success.
-async fn join_under_lease(nodes: &Nodes, id: NodeId, mode: &str, ttl_ms: u64, count: usize) -> Option<Answer> {
-    let created = nodes.surely(id, "POST", &format!("/v1/{mode}/leases"), &format!(r#"{{"ttl_ms":{ttl_ms}}}"#)).await;
+async fn join_under_lease(
+    nodes: &Nodes,
+    id: NodeId,
+    mode: &str,
+    ttl_ms: u64,
+    count: usize,
+) -> Option<Answer> {
+    let created = nodes
+        .surely(id, "POST", &format!("/v1/{mode}/leases"), &format!(r#"{{"ttl_ms":{ttl_ms}}}"#))
+        .await;
     assert_eq!(created.status, 201, "{created:?}");
-    let body = format!(r#"{{"lease":{},"meta":{{"x":"{}"}}}}"#, created.json()["lease"], "x".repeat(16_000));
+    let body = format!(
+        r#"{{"lease":{},"meta":{{"x":"{}"}}}}"#,
+        created.json()["lease"],
+        "x".repeat(16_000)
+    );
     for at in 0..count {
-        let response = nodes.surely(id, "PUT", &format!("/v1/{mode}/groups/at-{id}/members/{at}"), &body).await;
+        let response = nodes
+            .surely(id, "PUT", &format!("/v1/{mode}/groups/at-{id}/members/{at}"), &body)
+            .await;
         if response.status >= 300 {
             return Some(response);
         }
@@ -54,20 +68,24 @@ async fn assert_leases_fit(nodes: &Nodes, id: NodeId, mode: &str) {
 }
 
 async fn used(nodes: &Nodes, id: NodeId, share: &str) -> u64 {
-    nodes.call(id, "GET", "/v1/cluster", "").await.json()["memory"][share]["used_bytes"].as_u64().unwrap()
+    nodes.call(id, "GET", "/v1/cluster", "").await.json()["memory"][share]["used_bytes"]
+        .as_u64()
+        .unwrap()
 }
 
 #[test]
 fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
-            config.memory = if config.name.as_deref() == Some("node-3") { 192 << 20 } else { config.memory };
+            config.memory =
+                if config.name.as_deref() == Some("node-3") { 192 << 20 } else { config.memory };
         });
         nodes.start_and_wait().await;
         sleep(Duration::from_secs(1)).await;
         for mode in ["cp", "ap"] {
-            let call =
-                async |method, path: &str, body| nodes.surely(1, method, &format!("/v1/{mode}/{path}"), body).await;
+            let call = async |method, path: &str, body| {
+                nodes.surely(1, method, &format!("/v1/{mode}/{path}"), body).await
+            };
             let lease = r#"{"lease":"l","ttl_ms":600000}"#;
             assert_eq!(call("POST", "leases", lease).await.status, 201);
             assert_eq!(register(&nodes, 1, mode, "short", 10).await.status, 201);
@@ -76,7 +94,10 @@ fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides()
             assert_full(&register(&nodes, 1, mode, "short", 11).await);
             assert_leases_fit(&nodes, 1, mode).await;
             assert_full(&call("PUT", "groups/g/members/m", "{}").await);
-            let batch = r#"{"commands":[{"unregister":{"name":"n0"}},{"register":{"name":"b","owner":"o"}}]}"#;
+            let batch = concat!(
+                r#"{"commands":[{"unregister":{"name":"n0"}},"#,
+                r#"{"register":{"name":"b","owner":"o"}}]}"#,
+            );
             assert_full(&call("POST", "batch", batch).await);
 
             assert_eq!(call("GET", "names/n0", "").await.status, 200);
@@ -100,7 +121,9 @@ fn m3_a_heal_of_two_full_sides_loses_nothing() {
         let count = fill(&nodes, 1, "ap", "left").await + fill(&nodes, 2, "ap", "right").await;
         nodes.heal();
         for id in [1, 2] {
-            let names = async || nodes.call(id, "GET", "/v1/cluster", "").await.json()["ap"]["names"].clone();
+            let names = async || {
+                nodes.call(id, "GET", "/v1/cluster", "").await.json()["ap"]["names"].clone()
+            };
             until("it has both sides", async || names().await == count).await;
             assert_full(&register(&nodes, id, "ap", "more", 0).await);
             assert_leases_fit(&nodes, id, "ap").await;
@@ -117,7 +140,8 @@ fn m2_without_credentials_leases_get_the_whole_table_and_hidden_ones_make_way() 
         for mode in ["cp", "ap"] {
             assert_full(&join_under_lease(&nodes, 3, mode, 10_000, 100).await.unwrap());
             sleep(Duration::from_secs(1)).await;
-            let percent = used(&nodes, 1, &format!("{mode}_table")).await * 100 / TABLE_BYTES as u64;
+            let percent =
+                used(&nodes, 1, &format!("{mode}_table")).await * 100 / TABLE_BYTES as u64;
             assert!((97..=100).contains(&percent), "{mode}: {percent}");
         }
 
@@ -163,14 +187,18 @@ fn m1_conflict_records_keep_to_their_own_share() {
         nodes.start_and_wait().await;
         let send_all = async |id, command: &dyn Fn(usize) -> String| {
             for batch in 0..BATCHES {
-                let commands = Vec::from_iter((batch * BATCH_LEN..).take(BATCH_LEN).map(command)).join(",");
-                let response = nodes.call(id, "POST", "/v1/ap/batch", &format!(r#"{{"commands":[{commands}]}}"#)).await;
+                let commands =
+                    Vec::from_iter((batch * BATCH_LEN..).take(BATCH_LEN).map(command)).join(",");
+                let response = nodes
+                    .call(id, "POST", "/v1/ap/batch", &format!(r#"{{"commands":[{commands}]}}"#))
+                    .await;
                 assert_eq!(response.status, 200, "{response:?}");
             }
         };
         nodes.cut_off(1);
         for id in [1, 2] {
-            send_all(id, &|at| format!(r#"{{"register":{{"name":"{at}","owner":"{id:0200}"}}}}"#)).await;
+            send_all(id, &|at| format!(r#"{{"register":{{"name":"{at}","owner":"{id:0200}"}}}}"#))
+                .await;
         }
         nodes.heal();
         sleep(Duration::from_secs(10)).await;
@@ -198,7 +226,8 @@ fn m1_histories_end_after_two_minutes_and_a_watch_of_an_unchanged_name_needs_non
             }
         }
         let histories = ["cp_events", "ap_events", "ap_log"];
-        let status_of = async |query| nodes.open(1, &format!("/v1/cp/watch?{query}"), &[]).await.status();
+        let status_of =
+            async |query| nodes.open(1, &format!("/v1/cp/watch?{query}"), &[]).await.status();
         sleep(Duration::from_secs(100)).await;
         for history in histories {
             assert!(used(&nodes, 1, history).await > 2_400_000, "{history}");
@@ -235,7 +264,9 @@ fn a_log_that_is_too_long_does_not_wait_for_the_next_usual_snapshot() {
         // The log is measured in mebibytes.
         for at in 0..400 {
             assert!(register(&nodes, 1, "cp", "n", 16_000 - at).await.status < 300);
-            snapshots.extend(nodes.call(1, "GET", "/v1/cluster", "").await.json()["cp"]["snapshot"].as_u64());
+            snapshots.extend(
+                nodes.call(1, "GET", "/v1/cluster", "").await.json()["cp"]["snapshot"].as_u64(),
+            );
             sleep(Duration::from_millis(10)).await;
         }
         assert!(snapshots.len() >= 3, "{snapshots:?}");

@@ -97,8 +97,12 @@ impl Nodes {
     }
 
     pub async fn says_unready(&self, id: NodeId, why: &str) -> bool {
-        let Some(answer) = self.try_call(id, "GET", "/readyz?mode=cp&timeout_ms=300", "").await else { return false };
-        answer.status == 503 && answer.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
+        let Some(answer) = self.try_call(id, "GET", "/readyz?mode=cp&timeout_ms=300", "").await
+        else {
+            return false;
+        };
+        answer.status == 503
+            && answer.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
     }
 
     /// Starts one more node, which joins through the others. Returns its id.
@@ -120,7 +124,11 @@ impl Nodes {
 
     /// Cuts a node off from the other nodes, but not from clients.
     pub fn cut_off(&self, id: NodeId) {
-        let cut = self.nodes.keys().filter(|peer| **peer != id).flat_map(|peer| [(id, *peer), (*peer, id)]);
+        let cut = self
+            .nodes
+            .keys()
+            .filter(|peer| **peer != id)
+            .flat_map(|peer| [(id, *peer), (*peer, id)]);
         self.set_links(&BrokenLinks { cut: cut.collect(), ..BrokenLinks::default() });
     }
 
@@ -141,19 +149,38 @@ impl Nodes {
     }
 
     /// Sends one request over a new connection. Returns none if the node refuses or hangs up.
-    pub async fn try_call(&self, id: NodeId, method: &str, path: &str, body: &str) -> Option<Answer> {
+    pub async fn try_call(
+        &self,
+        id: NodeId,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> Option<Answer> {
         let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
         let mut stream = self.test.client_world().connect(address).await.ok()?;
-        let headers = format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
-        stream.write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes()).await.ok()?;
+        let headers =
+            format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
+        stream
+            .write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())
+            .await
+            .ok()?;
         let mut answer = String::new();
-        timeout(Duration::from_secs(10), stream.read_to_string(&mut answer)).await.expect("an answer in time").ok()?;
+        timeout(Duration::from_secs(10), stream.read_to_string(&mut answer))
+            .await
+            .expect("an answer in time")
+            .ok()?;
         let (head, body) = answer.split_once("\r\n\r\n")?;
-        Some(Answer { status: head[9..12].parse().unwrap(), head: head.to_owned(), body: body.to_owned() })
+        Some(Answer {
+            status: head[9..12].parse().unwrap(),
+            head: head.to_owned(),
+            body: body.to_owned(),
+        })
     }
 
     pub async fn call(&self, id: NodeId, method: &str, path: &str, body: &str) -> Answer {
-        self.try_call(id, method, path, body).await.unwrap_or_else(|| panic!("no answer to {method} {path}"))
+        self.try_call(id, method, path, body)
+            .await
+            .unwrap_or_else(|| panic!("no answer to {method} {path}"))
     }
 
     /// Repeats a request until its result is known.
@@ -169,7 +196,13 @@ impl Nodes {
     }
 
     /// Changes the membership through any node, following the redirect to the leader.
-    pub async fn change(&self, mut through: NodeId, method: &str, path: &str, body: &str) -> Option<Answer> {
+    pub async fn change(
+        &self,
+        mut through: NodeId,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> Option<Answer> {
         loop {
             let answer = self.try_call(through, method, path, body).await?;
             match answer.json()["leader"].as_u64() {
@@ -182,7 +215,13 @@ impl Nodes {
     /// Opens a stream of events, and reads its head.
     pub async fn open(&self, id: NodeId, path: &str, headers: &[(&str, &str)]) -> EventStream {
         let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
-        Stream::open_over(self.test.client_world().connect(address).await.unwrap(), address, path, headers).await
+        Stream::open_over(
+            self.test.client_world().connect(address).await.unwrap(),
+            address,
+            path,
+            headers,
+        )
+        .await
     }
 
     pub async fn status(&self, id: NodeId) -> Value {
@@ -206,22 +245,31 @@ impl Nodes {
 
     pub fn client_with_events(&self, urls: &[&str], mode: Mode) -> (Client, Events) {
         let (sender, receiver) = unbounded_channel();
-        let builder = Client::builder().endpoints(urls.iter().copied()).world(self.test.client_world());
-        let builder = builder.mode(mode).timeout(Duration::from_secs(10)).on_event(move |event| _ = sender.send(event));
+        let builder =
+            Client::builder().endpoints(urls.iter().copied()).world(self.test.client_world());
+        let builder = builder
+            .mode(mode)
+            .timeout(Duration::from_secs(10))
+            .on_event(move |event| _ = sender.send(event));
         (builder.build().unwrap(), Events(receiver))
     }
 
     /// Starts a proxy in front of a node.
     pub async fn proxy(&self, id: NodeId) -> Proxy {
         let machine = self.simulation.add_machine("proxy");
-        let [own, node] = [&machine, self.machine(id)].map(|machine| SocketAddr::new(machine.ip(), HTTP_PORT));
+        let [own, node] =
+            [&machine, self.machine(id)].map(|machine| SocketAddr::new(machine.ip(), HTTP_PORT));
         machine.start(move |process| async move {
             let port = process.world().network.bind(own).await.unwrap();
             loop {
                 let caller = port.streams.lock().await.accept().await.unwrap();
                 let connecting = process.client_world().connect(node);
                 tokio::spawn(async move {
-                    copy_bidirectional(&mut join(caller.reader, caller.writer), &mut connecting.await?).await
+                    copy_bidirectional(
+                        &mut join(caller.reader, caller.writer),
+                        &mut connecting.await?,
+                    )
+                    .await
                 });
             }
         });

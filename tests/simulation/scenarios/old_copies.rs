@@ -31,8 +31,12 @@ fn identity(nodes: &Nodes, id: NodeId) -> Value {
 
 /// Waits until a peer has stored the present start of a node.
 async fn wait_heard(nodes: &Nodes, by: NodeId, of: NodeId) {
-    let start = u64::from_le_bytes(*nodes.machine(of).read_file("/data/starts").last_chunk().unwrap());
-    until("the start is stored", async || identity(nodes, by)["last_starts"][of.to_string()] == start).await;
+    let start =
+        u64::from_le_bytes(*nodes.machine(of).read_file("/data/starts").last_chunk().unwrap());
+    until("the start is stored", async || {
+        identity(nodes, by)["last_starts"][of.to_string()] == start
+    })
+    .await;
 }
 
 async fn register(nodes: &Nodes, id: NodeId) {
@@ -44,9 +48,13 @@ async fn register(nodes: &Nodes, id: NodeId) {
 async fn wait_refused(nodes: &Nodes, one: NodeId, other: NodeId) {
     for (id, peer) in [(one, other), (other, one)] {
         until(&format!("node {id} refuses node {peer}"), async || {
-            let status = nodes.try_call(id, "GET", "/v1/cluster", "").await.map_or(Value::Null, |answer| answer.json());
+            let status = nodes
+                .try_call(id, "GET", "/v1/cluster", "")
+                .await
+                .map_or(Value::Null, |answer| answer.json());
             let line = status["nodes"][peer as usize - 1]["refused"].as_str();
-            line.is_some_and(|line| line.contains(OLDER_COPY)) && nodes.machine(id).has_logged(OLDER_COPY)
+            line.is_some_and(|line| line.contains(OLDER_COPY))
+                && nodes.machine(id).has_logged(OLDER_COPY)
         })
         .await;
     }
@@ -66,8 +74,10 @@ fn t9_a_leader_refuses_a_copy_of_the_current_run_also_after_both_have_restarted(
         nodes.start(copied);
         wait_refused(&nodes, leader, copied).await;
         nodes.wait_unready(copied, OLDER_COPY).await;
-        until("the refusal is stored", async || identity(&nodes, leader)["refused"][copied.to_string()].is_string())
-            .await;
+        until("the refusal is stored", async || {
+            identity(&nodes, leader)["refused"][copied.to_string()].is_string()
+        })
+        .await;
         (1..=3).for_each(|id| nodes.kill(id));
         nodes.start(leader);
         nodes.start(copied);
@@ -95,9 +105,11 @@ fn t9_a_refused_copy_can_be_removed_although_it_leads() {
         sleep(Duration::from_secs(2)).await;
         let client = nodes.client_of(&[nodes.url(other)], Mode::Cp);
         for to in [other, copied] {
-            until("it leads", async || client.call(Call::transfer_leader(Some(to))).await.is_ok()).await;
+            until("it leads", async || client.call(Call::transfer_leader(Some(to))).await.is_ok())
+                .await;
         }
-        until("the copy is removed", async || client.call(Call::remove_node(copied)).await.is_ok()).await;
+        until("the copy is removed", async || client.call(Call::remove_node(copied)).await.is_ok())
+            .await;
         register(&nodes, leader).await;
     });
 }
@@ -111,7 +123,10 @@ fn t9_peers_reject_a_copy_while_the_original_responds_and_store_nothing() {
         let copy = nodes.join();
         put_back(&nodes, copy, nodes.machine(2).copy_disk());
         // The copy cannot find its original, so only the peers can tell.
-        nodes.set_links(&BrokenLinks { cut: [(copy, 2), (2, copy)].into(), ..BrokenLinks::default() });
+        nodes.set_links(&BrokenLinks {
+            cut: [(copy, 2), (2, copy)].into(),
+            ..BrokenLinks::default()
+        });
         nodes.machine(2).set_paused(true);
         nodes.start_with(copy, |config| config.name = None);
         sleep(Duration::from_secs(6)).await;
@@ -131,10 +146,16 @@ fn t9_peers_reject_a_copy_while_the_original_responds_and_store_nothing() {
         nodes.heal();
         nodes.kill(copy);
         nodes.start_with(copy, |config| config.name = None);
-        until("the copy exits", async || nodes.machine(copy).last_words().contains("stop the copy")).await;
+        until("the copy exits", async || {
+            nodes.machine(copy).last_words().contains("stop the copy")
+        })
+        .await;
         (1..=3).for_each(|id| nodes.kill(id));
         nodes.start_with(copy, |config| config.name = None);
-        until("the copy stays down", async || nodes.machine(copy).last_words().contains("is a copy")).await;
+        until("the copy stays down", async || {
+            nodes.machine(copy).last_words().contains("is a copy")
+        })
+        .await;
         (1..=2).for_each(|id| nodes.start(id));
         register(&nodes, 2).await;
     });
@@ -155,7 +176,8 @@ fn t9_a_node_that_rejects_the_leader_as_a_copy_reports_the_loss_and_its_advice_w
         put_back(&nodes, 2, old);
         (2..=3).for_each(|id| nodes.start(id));
         let client = nodes.client_of(&[nodes.url(3)], Mode::Cp);
-        until("the copy leads", async || client.call(Call::transfer_leader(Some(2))).await.is_ok()).await;
+        until("the copy leads", async || client.call(Call::transfer_leader(Some(2))).await.is_ok())
+            .await;
 
         nodes.start(1);
         nodes.wait_unready(1, "acknowledged writes may be lost").await;

@@ -28,7 +28,10 @@ async fn wait_for_one_cluster(nodes: &Nodes, ids: &[NodeId]) {
 }
 
 async fn wait_for_tolerance(nodes: &Nodes, at: NodeId, tolerance: u64) {
-    until("the tolerance is shown", async || nodes.status(at).await["failure_tolerance"] == tolerance).await;
+    until("the tolerance is shown", async || {
+        nodes.status(at).await["failure_tolerance"] == tolerance
+    })
+    .await;
 }
 
 /// Returns three machines, each of which has once been a cluster of its own.
@@ -72,7 +75,8 @@ fn t4_too_many_nodes_bootstrap_nothing_even_if_a_partition_leaves_the_expected_n
         for id in 1..=6 {
             nodes.wait_unready(id, "more than the expected 3").await;
         }
-        let cut = (1..=3).flat_map(|one| (4..=6).flat_map(move |other| [(one, other), (other, one)]));
+        let cut =
+            (1..=3).flat_map(|one| (4..=6).flat_map(move |other| [(one, other), (other, one)]));
         nodes.set_links(&quorate_referee::BrokenLinks { cut: cut.collect(), ..Default::default() });
         for id in 1..=6 {
             nodes.wait_unready(id, "there may be a cluster already").await;
@@ -140,7 +144,10 @@ fn t11_nodes_that_were_started_without_seeds_do_not_serve_and_the_advice_works()
         sleep(A_WHILE).await;
         for path in ["/v1/cp/names/job", "/v1/ap/names/job"] {
             let response = nodes.call(3, "PUT", path, r#"{"owner":"o"}"#).await;
-            assert!(response.json()["outcome"] == "not_applied" && response.body.contains(FOREIGN), "{response:?}");
+            assert!(
+                response.json()["outcome"] == "not_applied" && response.body.contains(FOREIGN),
+                "{response:?}"
+            );
         }
 
         nodes.start_with(1, |config| config.cluster_id = Some(cluster));
@@ -169,9 +176,18 @@ fn t12_a_newcomer_gets_no_vote_beside_a_voter_that_has_just_died() {
             let advice = format!("run `quorate cluster remove {dead}`");
             nodes.wait_unready(new, &advice).await;
             sleep(A_WHILE).await;
-            assert!(nodes.says_unready(new, &advice).await && nodes.machine(new).has_logged(&advice));
+            assert!(
+                nodes.says_unready(new, &advice).await && nodes.machine(new).has_logged(&advice)
+            );
             wait_for_tolerance(&nodes, 1, 0).await;
-            assert!(client.call(Call::promote_node(new)).await.unwrap_err().to_string().contains(&advice));
+            assert!(
+                client
+                    .call(Call::promote_node(new))
+                    .await
+                    .unwrap_err()
+                    .to_string()
+                    .contains(&advice)
+            );
             client.call(Call::remove_node(dead)).await.unwrap();
             nodes.wait_ready(new).await;
         }
@@ -181,9 +197,12 @@ fn t12_a_newcomer_gets_no_vote_beside_a_voter_that_has_just_died() {
 #[test]
 fn t12_a_dead_voter_is_removed_only_after_its_time_and_only_for_a_successor() {
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::unstarted(&simulation, &test, 5, |config| config.remove_dead_after = Some(2 * A_WHILE));
+        let mut nodes = Nodes::unstarted(&simulation, &test, 5, |config| {
+            config.remove_dead_after = Some(2 * A_WHILE)
+        });
         nodes.start_and_wait().await;
-        let members = async |nodes: &Nodes| nodes.status(3).await["nodes"].as_array().unwrap().len();
+        let members =
+            async |nodes: &Nodes| nodes.status(3).await["nodes"].as_array().unwrap().len();
         nodes.kill(5);
         sleep(3 * A_WHILE).await;
         assert_eq!(members(&nodes).await, 5);
@@ -201,7 +220,9 @@ fn t12_a_dead_voter_is_removed_only_after_its_time_and_only_for_a_successor() {
 #[test]
 fn t12_dead_voters_do_not_accumulate_when_each_successor_starts_first() {
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| config.remove_dead_after = Some(A_WHILE / 2));
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.remove_dead_after = Some(A_WHILE / 2)
+        });
         nodes.start_and_wait().await;
         for old in [3, 2] {
             let new = nodes.join();

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Client, Election, Error, Group, Mode, PermitLoss, RecipeError, Semaphore, Shard, Shards, SharedConfig,
+    Client, Election, Error, Group, Mode, PermitLoss, RecipeError, Semaphore, Shard, Shards,
+    SharedConfig,
 };
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -36,10 +37,15 @@ fn waiters_are_served_in_order_and_a_cancelled_waiter_delays_nobody() {
     for limit in [1, 3] {
         with_client(async |client| {
             let semaphore = semaphore(&client, limit);
-            let mut permits = join_all((0..limit).map(async |_| semaphore.acquire().await.unwrap())).await;
+            let mut permits =
+                join_all((0..limit).map(async |_| semaphore.acquire().await.unwrap())).await;
             assert!(semaphore.try_acquire().await.unwrap().is_none());
             for milliseconds in 0..40 {
-                assert!(timeout(Duration::from_millis(milliseconds), semaphore.acquire()).await.is_err());
+                assert!(
+                    timeout(Duration::from_millis(milliseconds), semaphore.acquire())
+                        .await
+                        .is_err()
+                );
             }
             let mut waiters = Vec::new();
             for _ in 0..5 {
@@ -76,7 +82,10 @@ fn a_later_waiter_with_another_limit_fails_and_fails_nobody_else() {
     with_client(async |client| {
         let _first = semaphore(&client, 3).acquire().await.unwrap();
         for limit in [1, 4] {
-            assert!(matches!(semaphore(&client, limit).acquire().await, Err(RecipeError::Mismatch { .. })));
+            assert!(matches!(
+                semaphore(&client, limit).acquire().await,
+                Err(RecipeError::Mismatch { .. })
+            ));
         }
         client.join("slots/waiters", "slow").meta(r#"{"limit":1}"#).send().await.unwrap();
         assert!(semaphore(&client, 3).try_acquire().await.unwrap().is_none());
@@ -94,7 +103,10 @@ fn a_semaphore_and_a_plain_lock_never_run_side_by_side_unnoticed() {
         assert!(matches!(timeout(SECOND, permit.lost()).await, Ok(PermitLoss::PlainLock { .. })));
         permit.release().await.unwrap();
 
-        assert!(matches!(semaphore(&client, 2).acquire().await, Err(RecipeError::PlainLock { .. })));
+        assert!(matches!(
+            semaphore(&client, 2).acquire().await,
+            Err(RecipeError::PlainLock { .. })
+        ));
         assert!(semaphore(&client, 1).try_acquire().await.unwrap().is_none());
         plain.resign().await.unwrap();
         let permit = semaphore(&client, 1).acquire().await.unwrap();
@@ -115,7 +127,11 @@ impl Pool {
         let handler = move |shard: Shard| {
             let pool = pool.clone();
             async move {
-                assert_eq!(lock(&pool.0).0.insert(shard.index(), worker), None, "two handlers overlap");
+                assert_eq!(
+                    lock(&pool.0).0.insert(shard.index(), worker),
+                    None,
+                    "two handlers overlap"
+                );
                 lock(&pool.0).1 += 1;
                 shard.stopping().await;
                 sleep(SECOND).await;
@@ -131,7 +147,8 @@ impl Pool {
     async fn state_after(&self, time: Duration) -> ([usize; 5], usize) {
         sleep(time).await;
         let (owners, starts) = &mut *lock(&self.0);
-        let shares = std::array::from_fn(|worker| owners.values().filter(|owner| **owner == worker).count());
+        let shares =
+            std::array::from_fn(|worker| owners.values().filter(|owner| **owner == worker).count());
         (shares, std::mem::take(starts))
     }
 }
@@ -171,12 +188,17 @@ fn few_shards_move_and_only_after_their_handlers_have_stopped() {
 fn a_worker_that_is_slow_to_stop_frees_its_other_shards_and_keeps_another_count_out() {
     with_client(async |client| {
         let slow = Shards::new(&client, "pool", "slow", 12).unwrap();
-        let handler = async |shard: Shard| if shard.index() == 0 { pending().await } else { shard.stopping().await };
+        let handler = async |shard: Shard| {
+            if shard.index() == 0 { pending().await } else { shard.stopping().await }
+        };
         tokio::spawn(async move { slow.run(handler, sleep(SECOND)).await });
         sleep(2 * SECOND).await;
 
         let other_count = Shards::new(&client, "pool", "other", 16).unwrap();
-        assert!(matches!(other_count.run(async |_| {}, sleep(SECOND)).await, Err(RecipeError::Mismatch { .. })));
+        assert!(matches!(
+            other_count.run(async |_| {}, sleep(SECOND)).await,
+            Err(RecipeError::Mismatch { .. })
+        ));
         let pool = Pool::default();
         let _worker = pool.add_worker(&client, 0);
         assert_eq!(pool.state_after(SECOND).await, ([11, 0, 0, 0, 0], 11));
@@ -202,8 +224,11 @@ fn concurrent_updates_are_all_applied_and_reach_a_local_copy() {
         let config = SharedConfig::<Value>::new(&client, "settings").unwrap();
         let mut copy = config.watch().await.unwrap();
         assert_eq!(copy.get().unwrap(), None);
-        let increment =
-            |old: Option<Value>| json!({ "count": old.map_or(0, |old| old["count"].as_u64().unwrap()) + 1 });
+        let increment = |old: Option<Value>| {
+            json!({
+                "count": old.map_or(0, |old| old["count"].as_u64().unwrap()) + 1,
+            })
+        };
         join_all((0..50).map(async |_| config.update(increment).await.unwrap())).await;
         sleep(SECOND).await;
         // The reader has missed 49 values, and gets the newest one.
@@ -223,7 +248,8 @@ fn an_update_whose_response_is_lost_is_applied_once() {
         let config = SharedConfig::new(&client, "settings").unwrap();
         let responses = (nodes.machine(1).ip(), test.machine().ip());
         let update = config.update(|_| {
-            simulation.set_links([(responses, LinkState { delay_ms: 5_000, ..LinkState::default() })]);
+            simulation
+                .set_links([(responses, LinkState { delay_ms: 5_000, ..LinkState::default() })]);
             json!({ "count": 1 })
         });
         assert!(matches!(update.await, Err(RecipeError::Client(Error::Unknown(_)))));
@@ -237,8 +263,9 @@ fn in_ap_a_member_starts_during_an_outage_and_keeps_its_newest_meta() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let group = Group::new(&nodes.client_of(&[nodes.url(1)], Mode::Ap), "web").unwrap();
-        let lists_only =
-            async |meta: &str| group.members().await.is_ok_and(|all| all.len() == 1 && all[0].meta.as_str() == meta);
+        let lists_only = async |meta: &str| {
+            group.members().await.is_ok_and(|all| all.len() == 1 && all[0].meta.as_str() == meta)
+        };
         nodes.kill(1);
         assert!(group.try_join("a", "{}", 10 * SECOND).await.is_err());
         group.join("gone", "{}", 10 * SECOND).await.unwrap().leave().await.unwrap();

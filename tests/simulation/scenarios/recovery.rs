@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_api::{Change, EndTime, Filter, Mode};
 use quorate_client::{
-    Client, ClientEvent, Election, Group, HeldEntryLoss, InboxUpdate, LeaseLoss, MoveReason, NameLoss, Watch,
-    WatchUpdate,
+    Client, ClientEvent, Election, Group, HeldEntryLoss, InboxUpdate, LeaseLoss, MoveReason,
+    NameLoss, Watch, WatchUpdate,
 };
 use tokio::time::{sleep, timeout};
 
@@ -56,10 +56,9 @@ fn after_a_restart_of_all_servers_everything_is_back_and_a_watch_reports_only_th
         let attempts = Arc::new(AtomicUsize::new(0));
         let rival = election("rival");
         let counter = attempts.clone();
-        let rival =
-            tokio::spawn(
-                async move { rival.campaign_reporting(|_| _ = counter.fetch_add(1, Ordering::Relaxed)).await },
-            );
+        let rival = tokio::spawn(async move {
+            rival.campaign_reporting(|_| _ = counter.fetch_add(1, Ordering::Relaxed)).await
+        });
         let mut watch = web.watch();
         changes_until(&mut watch, |update| *update == WatchUpdate::Synced).await;
         assert!(timeout(Duration::from_secs(2), held.lost()).await.is_err());
@@ -68,7 +67,9 @@ fn after_a_restart_of_all_servers_everything_is_back_and_a_watch_reports_only_th
         (1..=2).for_each(|id| nodes.machine(id).kill());
         nodes.start_and_wait().await;
         let mut changes = changes_until(&mut watch, |update| *update == WatchUpdate::Sure).await;
-        changes.extend(changes_until(&mut watch, |update| matches!(update, WatchUpdate::Change(_))).await);
+        changes.extend(
+            changes_until(&mut watch, |update| matches!(update, WatchUpdate::Change(_))).await,
+        );
         assert_eq!(changes, ["updated alive", "left dead"]);
         assert_eq!(watch.entries().map(|entry| entry.holder_text()).collect::<Vec<_>>(), ["alive"]);
 
@@ -87,7 +88,8 @@ fn a_revoke_stops_only_a_holder_that_never_registers_again() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let (client, mut events) = nodes.client_with_events(&[nodes.url(1)], Mode::Ap);
-        let election = |name: &str| Election::new(&client, name, "a").unwrap().ttl(Duration::from_secs(6));
+        let election =
+            |name: &str| Election::new(&client, name, "a").unwrap().ttl(Duration::from_secs(6));
         let held = election("job").try_now().await.unwrap();
         let single = election("lock").single_grant();
         let revoked = held.lease().id();
@@ -134,13 +136,19 @@ fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
             let other = direct.register("taken", "a").takeover().send().await.unwrap().entry;
             proxy.set_cut(false);
             let loss = timeout(SOON, lease.next_loss()).await.unwrap();
-            assert!(matches!(&loss, NameLoss::Taken { current, .. } if current.token == other.token), "{loss:?}");
+            assert!(
+                matches!(&loss, NameLoss::Taken { current, .. } if current.token == other.token),
+                "{loss:?}"
+            );
             for _ in ["kept", "web"] {
                 events.wait_for(is_restored).await;
             }
             assert_ne!(lease.id(), former);
             assert_eq!(direct.whereis("kept").await.unwrap().unwrap().lease, Some(lease.id()));
-            assert_eq!(direct.membership("web", "a").await.unwrap().unwrap().lease, Some(lease.id()));
+            assert_eq!(
+                direct.membership("web", "a").await.unwrap().unwrap().lease,
+                Some(lease.id())
+            );
             assert_eq!(direct.is_current("taken", other.token).await, Ok(true));
         };
         tokio::select! {
@@ -156,7 +164,8 @@ fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that_hang(
         let nodes = Nodes::new(&simulation, &test, 2).await;
         nodes.machine(2).kill();
         let hanging = nodes.cut_proxy(1).await.url;
-        let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &hanging, nodes.url(2)], Mode::Ap);
+        let (client, mut events) =
+            nodes.client_with_events(&[nodes.url(1), &hanging, nodes.url(2)], Mode::Ap);
         let ttl = Duration::from_secs(3);
         let lease = client.single_lease(ttl).await.unwrap();
         lease.join("web", "a", "{}").await.unwrap();
@@ -198,12 +207,23 @@ fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
 
         let (reader, mut events) = nodes.client_with_events(&urls, Mode::Ap);
         assert!(reader.whereis("job").await.unwrap().is_some());
-        events.wait_for(|event| matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })).await;
+        events
+            .wait_for(|event| {
+                matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })
+            })
+            .await;
 
         let (member, mut events) = nodes.client_with_events(&urls, Mode::Ap);
         let _member = Group::new(&member, "web").unwrap().join("b", "{}", LONG_TTL).await.unwrap();
-        events.wait_for(|event| matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })).await;
-        until("the member is listed", async || majority.membership("web", "b").await.unwrap().is_some()).await;
+        events
+            .wait_for(|event| {
+                matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })
+            })
+            .await;
+        until("the member is listed", async || {
+            majority.membership("web", "b").await.unwrap().is_some()
+        })
+        .await;
 
         assert_eq!(timeout(SOON, inbox.next()).await, Ok(Ok(InboxUpdate::Gap { lost: None })));
         assert_eq!(majority.send("job", "hello").await, Ok(1));
@@ -218,7 +238,12 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
         let majority = client(&nodes, &[nodes.url(2)]);
         let to_majority = nodes.cut_proxy(2).await;
         let first = client(&nodes, &[nodes.url(1), &to_majority.url]).with_acks(3);
-        let first = Election::new(&first, "job", "a").unwrap().ttl(Duration::from_secs(4)).try_now().await.unwrap();
+        let first = Election::new(&first, "job", "a")
+            .unwrap()
+            .ttl(Duration::from_secs(4))
+            .try_now()
+            .await
+            .unwrap();
         let former = first.lease().id();
         nodes.cut_off(1);
         let second = Election::new(&majority, "job", "b").unwrap().ttl(LONG_TTL);
@@ -235,11 +260,20 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
         let heal = async {
             to_majority.set_cut(false);
             let loss = timeout(SOON, first.lost()).await.unwrap();
-            assert!(matches!(&loss, HeldEntryLoss::Taken(loss) if matches!(**loss, NameLoss::Taken { .. })), "{loss}");
+            assert!(
+                matches!(
+                    &loss,
+                    HeldEntryLoss::Taken(loss) if matches!(**loss, NameLoss::Taken { .. })
+                ),
+                "{loss}"
+            );
             // As if its process had ended.
             drop(first);
             nodes.heal();
-            until("both sides agree", async || minority.is_current("job", second.token()).await.unwrap()).await;
+            until("both sides agree", async || {
+                minority.is_current("job", second.token()).await.unwrap()
+            })
+            .await;
             assert!(second.is_held());
         };
         tokio::select! {
@@ -257,7 +291,8 @@ fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() 
         let majority = client(&nodes, &[nodes.url(2)]).with_acks(2);
         let to_majority = nodes.cut_proxy(2).await;
         nodes.cut_off(1);
-        let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
+        let (client, mut events) =
+            nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
         let lease = client.lease(LONG_TTL).await.unwrap();
         let former = lease.id();
         let mut granted = Vec::new();
@@ -288,7 +323,10 @@ fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() 
 
         let next = majority.register("closed", "b").send().await.unwrap().entry;
         nodes.heal();
-        until("both sides agree", async || minority.is_current("closed", next.token).await.unwrap()).await;
+        until("both sides agree", async || {
+            minority.is_current("closed", next.token).await.unwrap()
+        })
+        .await;
     });
 }
 
@@ -302,7 +340,8 @@ fn a_member_that_has_moved_joins_over_its_predecessor_which_does_not_fight_back(
         let _earlier = web(&majority.with_acks(3)).join("a", "{}", ttl).await.unwrap();
         let to_majority = nodes.cut_proxy(2).await;
         nodes.cut_off(1);
-        let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
+        let (client, mut events) =
+            nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
         let later = web(&client).join("a", "{}", LONG_TTL).await.unwrap();
         to_majority.set_cut(false);
 

@@ -24,7 +24,9 @@ async fn start(simulation: &Simulation, test: &Process) -> Nodes {
 async fn members(nodes: &Nodes, at: NodeId) -> (Vec<(NodeId, String)>, bool) {
     let status = nodes.status(at).await;
     let all = status["nodes"].as_array().unwrap();
-    let named = all.iter().map(|node| (node["id"].as_u64().unwrap(), node["name"].as_str().unwrap().to_owned()));
+    let named = all
+        .iter()
+        .map(|node| (node["id"].as_u64().unwrap(), node["name"].as_str().unwrap().to_owned()));
     (named.collect(), all.iter().all(|node| node["role"] != "learner"))
 }
 
@@ -34,7 +36,10 @@ async fn wait_replaced(nodes: &Nodes, id: NodeId, former: NodeId) {
     // An operator turns the next machine off as soon as this one is ready.
     let (members, all_vote) = members(nodes, id).await;
     assert!(members.len() == 3 && all_vote, "{members:?}");
-    assert!(members.iter().any(|(new, name)| *new > former && *name == format!("node-{id}")), "{members:?}");
+    assert!(
+        members.iter().any(|(new, name)| *new > former && *name == format!("node-{id}")),
+        "{members:?}"
+    );
     for id in 1..=3 {
         nodes.wait_ready(id).await;
         assert_eq!(nodes.surely(id, "GET", "/v1/cp/names/kept", "").await.status, 200);
@@ -124,10 +129,14 @@ fn t10_with_a_majority_of_empty_disks_nothing_happens_and_the_logs_name_the_way_
             let nodes = start(&simulation, &test).await;
             let cluster = nodes.status(1).await["cluster"].as_str().map(str::to_owned);
             lost.iter().for_each(|id| nodes.wipe(*id));
-            lost.iter().for_each(|id| nodes.start_with(*id, |config| config.cluster_id = cluster.clone()));
+            lost.iter()
+                .for_each(|id| nodes.start_with(*id, |config| config.cluster_id = cluster.clone()));
             sleep(SOON).await;
             for id in lost {
-                until("it names the way back", async || nodes.says_unready(*id, "quorate restore").await).await;
+                until("it names the way back", async || {
+                    nodes.says_unready(*id, "quorate restore").await
+                })
+                .await;
                 assert!(nodes.machine(*id).has_logged("quorate restore"));
             }
         });

@@ -37,7 +37,10 @@ fn a_node_with_a_slow_start_is_unsure_for_ten_seconds_after_it_begins_to_serve()
         sleep(UNSURE_FOR).await;
         let released = Instant::now();
         nodes.machine(1).change_disk(|disk| disk.hanging_file = None);
-        until("it answers", async || nodes.call(1, "GET", "/v1/ap/groups/web/http_sd", "").await.status == 200).await;
+        until("it answers", async || {
+            nodes.call(1, "GET", "/v1/ap/groups/web/http_sd", "").await.status == 200
+        })
+        .await;
         assert!(released.elapsed() >= UNSURE_FOR, "an empty list after {:?}", released.elapsed());
     });
 }
@@ -47,7 +50,10 @@ fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
     simulated(async |simulation, test| {
         const BEFORE: &str = "/v1/ap/names/before";
         let mut nodes = Nodes::new(&simulation, &test, 3).await;
-        assert_eq!(nodes.call(1, "PUT", &format!("{BEFORE}?w=3"), r#"{"owner":"a"}"#).await.status, 201);
+        assert_eq!(
+            nodes.call(1, "PUT", &format!("{BEFORE}?w=3"), r#"{"owner":"a"}"#).await.status,
+            201
+        );
         // No node can admit it.
         nodes.kill(2);
         nodes.kill(3);
@@ -62,7 +68,11 @@ fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
                 ("POST", "/v1/ap/leases", r#"{"ttl_ms":5000}"#),
             ] {
                 let answer = nodes.call(four, method, path, body).await;
-                assert_eq!((answer.status, answer.json()["code"].as_str()), (503, Some("starting")), "{method} {path}");
+                assert_eq!(
+                    (answer.status, answer.json()["code"].as_str()),
+                    (503, Some("starting")),
+                    "{method} {path}"
+                );
             }
             sleep(Duration::from_millis(100)).await;
         }

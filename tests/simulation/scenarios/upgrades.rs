@@ -19,7 +19,11 @@ async fn roll(nodes: &Nodes, version: u16, names: &mut Vec<String>) {
         nodes.wait_ready(id).await;
         for (mode, acks) in [("cp", ""), ("ap", "?w=2")] {
             let path = format!("/v1/{mode}/names/n{}", names.len());
-            assert_eq!(nodes.surely(id, "PUT", &format!("{path}{acks}"), r#"{"owner":"o"}"#).await.status / 100, 2);
+            assert_eq!(
+                nodes.surely(id, "PUT", &format!("{path}{acks}"), r#"{"owner":"o"}"#).await.status
+                    / 100,
+                2
+            );
             names.push(path);
         }
     }
@@ -44,7 +48,10 @@ fn go_up_back_and_up_again(old: u16, new: u16) {
         let nodes = Nodes::unstarted(&simulation, &test, 3, move |it| it.versions.max = old);
         let mut names = Vec::new();
         nodes.start_and_wait().await;
-        assert_eq!(upgrade(&nodes).await.body, format!(r#"{{"cluster_version":{old},"raised":false}}"#) + "\n");
+        assert_eq!(
+            upgrade(&nodes).await.body,
+            format!(r#"{{"cluster_version":{old},"raised":false}}"#) + "\n"
+        );
         for version in [new, old, new] {
             roll(&nodes, version, &mut names).await;
             assert_eq!(nodes.status(1).await["cluster_version"], old);
@@ -52,7 +59,9 @@ fn go_up_back_and_up_again(old: u16, new: u16) {
         let follower = if nodes.leader() == Some(2) { 3 } else { 2 };
         restart(&nodes, follower, old).await;
         nodes.wait_ready(follower).await;
-        assert!(upgrade(&nodes).await.body.contains(&format!("speaks nothing above version {old}")));
+        assert!(
+            upgrade(&nodes).await.body.contains(&format!("speaks nothing above version {old}"))
+        );
         nodes.nodes[&follower].terminate().await;
         assert!(upgrade(&nodes).await.body.contains("does not answer"));
         restart(&nodes, follower, new).await;
@@ -78,7 +87,9 @@ fn v2_a_new_cluster_has_the_highest_version_that_all_founders_speak() {
     for (third, expected) in [(1, 1), (2, 2)] {
         simulated(async |simulation, test| {
             let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
-            (1..=3).for_each(|id| nodes.start_with(id, |config| config.versions.max = if id == 3 { third } else { 2 }));
+            (1..=3).for_each(|id| {
+                nodes.start_with(id, |config| config.versions.max = if id == 3 { third } else { 2 })
+            });
             nodes.wait_ready(3).await;
             assert_eq!(nodes.status(3).await["cluster_version"], expected);
         });

@@ -18,7 +18,9 @@ async fn open(nodes: &Nodes, id: NodeId, path: &str, headers: &[(&str, &str)]) -
 
 /// Registers a name at one node, however long that takes.
 async fn register(nodes: &Nodes, id: NodeId, name: &str) {
-    let answer = nodes.surely(id, "PUT", &format!("/v1/cp/names/{name}?timeout_ms=2000"), r#"{"owner":"a"}"#).await;
+    let answer = nodes
+        .surely(id, "PUT", &format!("/v1/cp/names/{name}?timeout_ms=2000"), r#"{"owner":"a"}"#)
+        .await;
     assert!(matches!(answer.status, 200 | 201), "{answer:?}");
 }
 
@@ -40,7 +42,8 @@ impl Reader {
                 "change" => {
                     let data: serde_json::Value = serde_json::from_str(&event.data).unwrap();
                     self.revisions.push(data["revision"].as_str().unwrap().parse().unwrap());
-                    self.names.push(data["changes"][0]["entry"]["name"].as_str().unwrap().to_owned());
+                    self.names
+                        .push(data["changes"][0]["entry"]["name"].as_str().unwrap().to_owned());
                 }
                 "progress" | "stalled" => {}
                 other => panic!("{other}: {}", event.data),
@@ -97,7 +100,11 @@ fn a_short_history_is_distinguished_from_a_long_one() {
             register(&nodes, 1, &format!("n{at:02}")).await;
         }
         let gone = nodes.call(1, "GET", "/v1/cp/watch?after=5", "").await;
-        assert_eq!((gone.status, gone.json()["code"].as_str()), (410, Some("revision_compacted")), "{gone:?}");
+        assert_eq!(
+            (gone.status, gone.json()["code"].as_str()),
+            (410, Some("revision_compacted")),
+            "{gone:?}"
+        );
         let mut stream = open(&nodes, 1, "/v1/cp/watch", &[("Last-Event-ID", "5")]).await;
         let event = stream.next().await.unwrap();
         assert_eq!((event.event.as_str(), event.data.as_str()), ("resync", r#"{"revision":"30"}"#));
@@ -129,14 +136,17 @@ fn c10_a_position_of_another_cluster_is_answered_with_resync() {
         let position = present_position(&old, "cp").await;
         let ap_position = present_position(&old, "ap").await;
         let mut ap = open(&new, 1, "/v1/ap/watch", &[("Last-Event-ID", &ap_position)]).await;
-        let status = async |nodes: &Nodes, path: String| nodes.call(1, "GET", &path, "").await.status;
+        let status =
+            async |nodes: &Nodes, path: String| nodes.call(1, "GET", &path, "").await.status;
         // The new cluster is behind the position, and then ahead of it.
-        for (count, positions) in [(2, vec![position.as_str(), "5"]), (9, vec![position.as_str()])] {
+        for (count, positions) in [(2, vec![position.as_str(), "5"]), (9, vec![position.as_str()])]
+        {
             for at in 0..count {
                 register(&new, 1, &format!("new{at}")).await;
             }
             for position in positions {
-                let mut stream = open(&new, 1, "/v1/cp/watch", &[("Last-Event-ID", position)]).await;
+                let mut stream =
+                    open(&new, 1, "/v1/cp/watch", &[("Last-Event-ID", position)]).await;
                 assert_eq!(stream.next().await.unwrap().event, "resync", "{position} at {count}");
                 assert_eq!(status(&new, format!("/v1/cp/watch?after={position}")).await, 410);
             }
@@ -152,7 +162,10 @@ fn a10_a_watch_of_ap_resumes_only_at_the_process_where_it_began() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 2).await;
         let position = present_position(&nodes, "ap").await;
-        assert_eq!(nodes.call(1, "PUT", "/v1/ap/names/x?w=2", r#"{"owner":"a"}"#).await.status, 201);
+        assert_eq!(
+            nodes.call(1, "PUT", "/v1/ap/names/x?w=2", r#"{"owner":"a"}"#).await.status,
+            201
+        );
         let first_events = async |nodes: &Nodes, at| {
             let mut stream = open(nodes, at, "/v1/ap/watch", &[("Last-Event-ID", &position)]).await;
             let events = [stream.next().await.unwrap().event, stream.next().await.unwrap().event];
@@ -161,7 +174,10 @@ fn a10_a_watch_of_ap_resumes_only_at_the_process_where_it_began() {
         };
         assert_eq!(first_events(&nodes, 1).await, ["sure", "change"]);
         assert_eq!(first_events(&nodes, 2).await, ["resync", "sure"]);
-        assert_eq!(nodes.call(2, "GET", &format!("/v1/ap/watch?after={position}"), "").await.status, 410);
+        assert_eq!(
+            nodes.call(2, "GET", &format!("/v1/ap/watch?after={position}"), "").await.status,
+            410
+        );
         nodes.kill(1);
         nodes.start(1);
         nodes.wait_ready(1).await;
@@ -180,7 +196,8 @@ fn a_client_that_watches_from_a_list_notices_a_cluster_that_was_built_anew() {
         }
         let client = old.client_of(&[old.url(1), new.url(1)], Mode::Cp);
         let mut watch = client.watch(Filter::default()).after(Revision::Cp(1));
-        let mut next = async || timeout(Duration::from_secs(20), watch.next()).await.unwrap().unwrap();
+        let mut next =
+            async || timeout(Duration::from_secs(20), watch.next()).await.unwrap().unwrap();
         while !matches!(next().await, WatchUpdate::Progress { .. }) {}
         old.kill(1);
         loop {

@@ -19,7 +19,8 @@ use crate::search::{Budget, CheckResult, Counterexample, STATES_SHOWN_MAX, check
 use crate::spec::Spec;
 use crate::specs::kv::KvSpec;
 use crate::specs::registers::{
-    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, RegisterState, Txn, TxnPart, Value,
+    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, RegisterState, Txn,
+    TxnPart, Value,
 };
 
 /// Value that every register holds before the first call. It is written as in EDN.
@@ -32,7 +33,10 @@ impl FromStr for InitialValue {
         let mut reader = EdnReader::new(text);
         match (reader.next_element(), reader.next_element()) {
             (Ok(Some((_, element))), Ok(None)) => Ok(Self(objects::value(&element))),
-            _ => Err("expected one value as the history writes it, such as nil, 0 or '\"a\"'".to_owned()),
+            _ => {
+                Err("expected one value as the history writes it, such as nil, 0 or '\"a\"'"
+                    .to_owned())
+            }
         }
     }
 }
@@ -57,7 +61,10 @@ impl JepsenHistory {
                 Some(ok) => ("ok", ok),
                 None => ("fail", call.ended(Kind::Fail).filter(|_| log.failed_cas_is_mismatch)?),
             };
-            let words = short(format_args!("process {} :{kind} :{} {}", event.process, event.f, event.value));
+            let words = short(format_args!(
+                "process {} :{kind} :{} {}",
+                event.process, event.f, event.value
+            ));
             Some((at, (event.line, words)))
         });
         let first_line = log.calls.first().map_or(1, |call| call.invocation.line);
@@ -95,19 +102,25 @@ impl JepsenHistory {
     pub fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
         let as_one = self.check_reading(initial, budget);
         let Some(with_keys) = &self.with_keys else { return as_one };
-        let (reading, found) = match (&as_one.result, with_keys.check_reading(initial, budget).result) {
-            (CheckResult::NotLinearizable(found), CheckResult::Linearizable | CheckResult::Unknown(_)) => {
-                ("Without keys", found.to_string())
-            }
-            (CheckResult::Linearizable, CheckResult::NotLinearizable(found)) => ("With keys", found.to_string()),
-            (CheckResult::Linearizable, unknown @ CheckResult::Unknown(_)) => return unknown.into(),
-            (CheckResult::Linearizable, CheckResult::Linearizable)
-            | (CheckResult::NotLinearizable(_), CheckResult::NotLinearizable(_))
-            | (CheckResult::Unknown(_), _) => return as_one,
-        };
+        let (reading, found) =
+            match (&as_one.result, with_keys.check_reading(initial, budget).result) {
+                (
+                    CheckResult::NotLinearizable(found),
+                    CheckResult::Linearizable | CheckResult::Unknown(_),
+                ) => ("Without keys", found.to_string()),
+                (CheckResult::Linearizable, CheckResult::NotLinearizable(found)) => {
+                    ("With keys", found.to_string())
+                }
+                (CheckResult::Linearizable, unknown @ CheckResult::Unknown(_)) => {
+                    return unknown.into();
+                }
+                (CheckResult::Linearizable, CheckResult::Linearizable)
+                | (CheckResult::NotLinearizable(_), CheckResult::NotLinearizable(_))
+                | (CheckResult::Unknown(_), _) => return as_one,
+            };
         CheckResult::Unknown(format!(
-            "the verdict depends on whether the values name keys. If they do, check each with --key. If not, give all \
-             events the same :key. {reading}: {found}"
+            "the verdict depends on whether the values name keys. If they do, check each with \
+             --key. If not, give all events the same :key. {reading}: {found}"
         ))
         .into()
     }
@@ -119,26 +132,35 @@ impl JepsenHistory {
             ObjectCalls::Kv(calls) => count(calls),
             ObjectCalls::Mutex(calls) => count(calls),
         };
-        let noted = |note: &str| CheckedHistory { result: CheckResult::Linearizable, note: Some(note.to_owned()) };
+        let noted = |note: &str| CheckedHistory {
+            result: CheckResult::Linearizable,
+            note: Some(note.to_owned()),
+        };
         if calls == 0 {
             return noted("every call failed, so this history says nothing about the system");
         }
         if answered == 0 {
             let line = self.first_line;
-            let why = format!("line {line}: no call from here on ends with :ok, so nothing was checked");
+            let why =
+                format!("line {line}: no call from here on ends with :ok, so nothing was checked");
             return CheckResult::Unknown(why).into();
         }
-        let first_try = self.check_from(Some(initial.map_or(&Value::Nil, |initial| &initial.0)), budget);
-        let Some(unexplained) = first_try.violation().filter(|_| initial.is_none() && self.may_begin_otherwise())
+        let first_try =
+            self.check_from(Some(initial.map_or(&Value::Nil, |initial| &initial.0)), budget);
+        let Some(unexplained) =
+            first_try.violation().filter(|_| initial.is_none() && self.may_begin_otherwise())
         else {
             return first_try.into();
         };
         match self.check_from(None, budget) {
             CheckResult::Linearizable if self.check_from(Some(&ZERO), budget).is_linearizable() => {
-                noted("assumed that registers begin with 0. If they begin empty, pass --initial nil")
+                noted(
+                    "assumed that registers begin with 0. If they begin empty, pass --initial nil",
+                )
             }
             CheckResult::Linearizable => CheckResult::Unknown(format!(
-                "the verdict depends on how registers begin. Say how with --initial VALUE. With nil: {unexplained}"
+                "the verdict depends on how registers begin. Say how with --initial VALUE. With \
+                 nil: {unexplained}"
             ))
             .into(),
             result @ (CheckResult::NotLinearizable(_) | CheckResult::Unknown(_)) => result.into(),
@@ -147,7 +169,9 @@ impl JepsenHistory {
 
     /// Returns whether another initial value than nil can change the result.
     fn may_begin_otherwise(&self) -> bool {
-        let ObjectCalls::Register(calls, failed) = &self.objects else { return self.has_registers() };
+        let ObjectCalls::Register(calls, failed) = &self.objects else {
+            return self.has_registers();
+        };
         let mut by_key = BTreeMap::<&str, Vec<_>>::new();
         calls.iter().for_each(|keyed| by_key.entry(&keyed.key).or_default().push(&keyed.call));
         by_key.iter().any(|(key, calls)| possible_initial_values(key, calls, failed).len() > 1)
@@ -174,12 +198,19 @@ impl JepsenHistory {
             if let Some((line, words)) = self.completions.get(&found.at) {
                 let states = self.states_before(found);
                 found.reason = if (1..STATES_SHOWN_MAX).contains(&states.len()) {
-                    format!("line {line}: {words}, but the state can only have been {}", states.join(" or "))
+                    format!(
+                        "line {line}: {words}, but the state can only have been {}",
+                        states.join(" or ")
+                    )
                 } else {
                     format!("line {line}: {words}, but no order of the calls explains it")
                 };
             }
-            found.key = found.key.take().filter(|key| !key.is_empty()).map(|key| format!("key {}", short(key)));
+            found.key = found
+                .key
+                .take()
+                .filter(|key| !key.is_empty())
+                .map(|key| format!("key {}", short(key)));
         }
         result
     }
@@ -207,12 +238,15 @@ impl JepsenHistory {
         let has_unseen = found.states_before.contains(&unseen);
         for (value, complete) in last_writes(&calls, found.at) {
             let state = format!("{value:?}");
-            if states.contains_key(&state) || has_unseen && spec.state(value) == RegisterState::Unseen {
+            if states.contains_key(&state)
+                || has_unseen && spec.state(value) == RegisterState::Unseen
+            {
                 states.entry(state).or_default().push(complete);
             }
         }
         let in_words = |(state, writes): (String, Vec<Option<u64>>)| {
-            let only_write = if let [Some(at)] = writes[..] { self.completions.get(&at) } else { None };
+            let only_write =
+                if let [Some(at)] = writes[..] { self.completions.get(&at) } else { None };
             let written = only_write.map(|(line, _)| format!(" (written in line {line})"));
             short(state) + &written.unwrap_or_default()
         };
@@ -222,14 +256,24 @@ impl JepsenHistory {
 
 /// Returns the writes that may be the last before a time: their values, and when they returned if
 /// that was before.
-fn last_writes<'c>(calls: &[&'c Call<RegisterOp, RegisterRet>], at: u64) -> Vec<(&'c Value, Option<u64>)> {
-    let writes = calls.iter().copied().filter(|call| call.invoke < at).filter_map(|call| match &call.op {
-        RegisterOp::Write(value) | RegisterOp::Cas(_, value) if call.result != Some(RegisterRet::Mismatch) => {
-            Some((value, call.invoke, call.complete.filter(|complete| *complete < at)))
-        }
-        RegisterOp::Read | RegisterOp::Write(_) | RegisterOp::Cas(..) => None,
-    });
-    let latest = writes.clone().filter_map(|(_, invoke, complete)| complete.map(|_| invoke)).max().unwrap_or(0);
+fn last_writes<'c>(
+    calls: &[&'c Call<RegisterOp, RegisterRet>],
+    at: u64,
+) -> Vec<(&'c Value, Option<u64>)> {
+    let writes =
+        calls.iter().copied().filter(|call| call.invoke < at).filter_map(|call| match &call.op {
+            RegisterOp::Write(value) | RegisterOp::Cas(_, value)
+                if call.result != Some(RegisterRet::Mismatch) =>
+            {
+                Some((value, call.invoke, call.complete.filter(|complete| *complete < at)))
+            }
+            RegisterOp::Read | RegisterOp::Write(_) | RegisterOp::Cas(..) => None,
+        });
+    let latest = writes
+        .clone()
+        .filter_map(|(_, invoke, complete)| complete.map(|_| invoke))
+        .max()
+        .unwrap_or(0);
     let last = writes.filter(|(_, _, complete)| complete.is_none_or(|complete| complete > latest));
     last.map(|(value, _, complete)| (value, complete)).collect()
 }
@@ -251,7 +295,11 @@ fn by_key<S: Spec>(
 ///
 /// A value other than 0 does not count if a failed write brought it up before it was found. That is
 /// a known bug, an aborted read.
-fn possible_initial_values(key: &str, calls: &[&Call<RegisterOp, RegisterRet>], failed: &FailedWrites) -> Vec<Value> {
+fn possible_initial_values(
+    key: &str,
+    calls: &[&Call<RegisterOp, RegisterRet>],
+    failed: &FailedWrites,
+) -> Vec<Value> {
     let writes = calls.iter().filter(|call| call.result == Some(RegisterRet::Done));
     let written = writes.filter_map(|call| call.complete).min().unwrap_or(u64::MAX);
     let found = calls.iter().filter(|call| call.invoke <= written).filter_map(|call| {

@@ -34,11 +34,17 @@ pub(super) fn recognise(text: &str) -> Option<LineFormat> {
         Some(LineFormat::Table)
     } else {
         // A run that ended before its first call.
-        text.lines().any(|line| line.contains("INFO") && line.contains(" jepsen.")).then_some(LineFormat::Log)
+        text.lines()
+            .any(|line| line.contains("INFO") && line.contains(" jepsen."))
+            .then_some(LineFormat::Log)
     }
 }
 
-pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>) -> Result<(), FormatError> {
+pub(super) fn read<'a>(
+    text: &'a str,
+    format: LineFormat,
+    log: &mut CallLog<'a>,
+) -> Result<(), FormatError> {
     let mut only_cas_fails_plainly = true;
     // An error may go on for many lines.
     let mut in_error = false;
@@ -50,21 +56,35 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
     let mut crashed = HashSet::new();
     let prefix = event_prefix(text);
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
-        let error = |message: &str| FormatError::new(number, format!("{message}. Mend or remove this line"));
-        let said = if format == LineFormat::Log { message(line) } else { Some(without_brackets(line)) };
-        let Some(said) = said.filter(|said| format == LineFormat::Table || !said.trim().is_empty()) else {
-            if Columns::of(line).is_some() || is_end_of_event(line) || is_beginning_of(&prefix, line) {
-                let stray = error("this may be a damaged event, or one that is not from jepsen.util or jepsen.print");
+        let error = |message: &str| {
+            FormatError::new(number, format!("{message}. Mend or remove this line"))
+        };
+        let said =
+            if format == LineFormat::Log { message(line) } else { Some(without_brackets(line)) };
+        let Some(said) = said.filter(|said| format == LineFormat::Table || !said.trim().is_empty())
+        else {
+            if Columns::of(line).is_some()
+                || is_end_of_event(line)
+                || is_beginning_of(&prefix, line)
+            {
+                let stray = error(
+                    "this may be a damaged event, or one that is not from jepsen.util or \
+                     jepsen.print",
+                );
                 if !may_have_ended {
                     return Err(stray);
                 }
                 must_be_last.get_or_insert(stray);
             } else if last_event > 0 && RUN_BEGINS.iter().any(|words| line.contains(words)) {
-                must_be_last.get_or_insert(FormatError::new(number, "a second run begins. Check each run by itself"));
+                must_be_last.get_or_insert(FormatError::new(
+                    number,
+                    "a second run begins. Check each run by itself",
+                ));
             }
             crashed.extend(crashed_process(line));
             may_have_ended |= line.contains("jepsen.core");
-            is_complete |= line.contains("jepsen.core") && RUN_IS_COMPLETE.iter().any(|words| line.contains(words));
+            is_complete |= line.contains("jepsen.core")
+                && RUN_IS_COMPLETE.iter().any(|words| line.contains(words));
             continue;
         };
         let Some(columns) = Columns::of(said) else {
@@ -76,7 +96,8 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
         if let Some(error) = must_be_last {
             return Err(error);
         }
-        if format == LineFormat::Log && line[..line.len() - said.len()].matches("INFO").count() > 1 {
+        if format == LineFormat::Log && line[..line.len() - said.len()].matches("INFO").count() > 1
+        {
             return Err(error("this event follows the beginning of a line that is cut off"));
         }
         last_event = number;
@@ -90,15 +111,21 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
         in_error = has_error;
         // Old logs have the error in place of the value.
         let has_reason = matches!(event.value, Edn::Keyword(_));
-        let other_failure = event.kind == Kind::Fail && (has_error || event.f != "cas" && !has_reason);
+        let other_failure =
+            event.kind == Kind::Fail && (has_error || event.f != "cas" && !has_reason);
         only_cas_fails_plainly &= line.starts_with(OLD_LOG) && !other_failure;
         log.push(event)?;
     }
-    let lost = log.calls.iter().find(|call| call.completion.is_none() && !crashed.contains(&*call.invocation.process));
+    let lost = log
+        .calls
+        .iter()
+        .find(|call| call.completion.is_none() && !crashed.contains(&*call.invocation.process));
     // What looked like an event of the analysis may be the lost completion, too.
     if let Some(call) = lost.filter(|_| is_complete || must_be_last.is_some()) {
         let advice = "Check the run's history.edn, or add the lost line";
-        return Err(call.invocation.error(format!("the run ended, but this call has no completion. {advice}")));
+        return Err(call
+            .invocation
+            .error(format!("the run ended, but this call has no completion. {advice}")));
     }
     log.failed_cas_is_mismatch = only_cas_fails_plainly;
     torn_end(text, format, last_event).map_or(Ok(()), Err)
@@ -138,8 +165,9 @@ fn is_beginning_of(prefix: &str, line: &str) -> bool {
 fn is_end_of_event(line: &str) -> bool {
     const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
     let words: Vec<&str> = line.split_whitespace().collect();
-    let is_event =
-        |words: &[&str]| words[0].parse::<u64>().is_ok() && TYPES.contains(&words[1]) && words[2].starts_with(':');
+    let is_event = |words: &[&str]| {
+        words[0].parse::<u64>().is_ok() && TYPES.contains(&words[1]) && words[2].starts_with(':')
+    };
     let begins_in_type = matches!(words[..], [first, f, ..]
         if f.starts_with(':') && TYPES.iter().any(|kind| kind.ends_with(first)));
     line.contains("\t:") || begins_in_type || words.windows(3).any(is_event)
@@ -153,20 +181,33 @@ fn torn_end(text: &str, format: LineFormat, last_event: usize) -> Option<FormatE
     let torn = if number == last_event {
         let end = last.rsplit(char::is_whitespace).next().filter(|end| !end.is_empty())?;
         let events = before.lines().filter_map(|line| Columns::of(message(line).unwrap_or(line)));
-        let mut words = events.flat_map(|columns| word(columns.rest).1.split([' ', '\t', '[', ']']));
+        let mut words =
+            events.flat_map(|columns| word(columns.rest).1.split([' ', '\t', '[', ']']));
         words.any(|word| word.len() > end.len() && word.starts_with(end))
     } else {
         format == LineFormat::Log && number == last_event + 1 && !last.contains(" jepsen.core")
     };
-    torn.then(|| FormatError::new(number, "the last line may be cut off. Remove it, or end it with a newline"))
+    torn.then(|| {
+        FormatError::new(
+            number,
+            "the last line may be cut off. Remove it, or end it with a newline",
+        )
+    })
 }
 
 /// Returns the message of a log line, if it is from a logger that writes events.
 fn message(line: &str) -> Option<&str> {
-    let after = ["jepsen.util", "jepsen.print"].iter().find_map(|logger| Some(line.split_once(logger)?.1))?;
+    let after = ["jepsen.util", "jepsen.print"]
+        .iter()
+        .find_map(|logger| Some(line.split_once(logger)?.1))?;
     let message = [" - ", ": ", " "].iter().find_map(|separator| after.strip_prefix(separator))?;
     // Some versions put the time first, as in `[ 123 ] `.
-    Some(message.strip_prefix("[ ").and_then(|rest| rest.split_once(" ] ")).map_or(message, |(_, rest)| rest))
+    Some(
+        message
+            .strip_prefix("[ ")
+            .and_then(|rest| rest.split_once(" ] "))
+            .map_or(message, |(_, rest)| rest),
+    )
 }
 
 /// Returns the inside of `[0 :ok :read 1]`, as old examples of Knossos write an event.
@@ -184,7 +225,10 @@ fn word(text: &str) -> (&str, &str) {
 fn resembles_event(text: &str) -> bool {
     let (first, rest) = word(text);
     let is_type = |word: &str| word.strip_prefix(':').and_then(Kind::parse).is_some();
-    first.parse::<u64>().is_ok() || text.contains("\t:") || is_type(first) || rest.trim_start().starts_with(":invoke")
+    first.parse::<u64>().is_ok()
+        || text.contains("\t:")
+        || is_type(first)
+        || rest.trim_start().starts_with(":invoke")
 }
 
 struct Columns<'a> {
@@ -196,7 +240,8 @@ struct Columns<'a> {
 impl<'a> Columns<'a> {
     fn of(text: &'a str) -> Option<Self> {
         // Between tabs, the name of a process may have spaces.
-        let (process, rest) = text.split_once('\t').filter(|(first, _)| !first.contains(" :")).unwrap_or(word(text));
+        let (process, rest) =
+            text.split_once('\t').filter(|(first, _)| !first.contains(" :")).unwrap_or(word(text));
         let (kind, rest) = word(rest);
         let process = process.trim();
         let kind = Kind::parse(kind.strip_prefix(':')?)?;
@@ -214,13 +259,23 @@ impl<'a> Columns<'a> {
         };
         let value = value.map_err(|error| error.message)?.ok_or("the value is missing")?;
         let error = reader.rest().trim_end();
-        if matches!(self.kind, Kind::Invoke | Kind::Ok) && !error.is_empty() && !error.starts_with('\t') {
+        if matches!(self.kind, Kind::Invoke | Kind::Ok)
+            && !error.is_empty()
+            && !error.starts_with('\t')
+        {
             return Err("more than one value follows the operation".to_owned());
         }
         if error.contains("\t:invoke\t") || error.contains("\t:ok\t") {
             return Err("two events are on one line".to_owned());
         }
-        let event = LogEvent { line, process: self.process.to_owned(), kind: self.kind, f, key: None, value };
+        let event = LogEvent {
+            line,
+            process: self.process.to_owned(),
+            kind: self.kind,
+            f,
+            key: None,
+            value,
+        };
         Ok((event, !error.is_empty()))
     }
 }

@@ -4,25 +4,33 @@ use super::{CallLog, Kind, LogEvent, is_nemesis};
 use crate::formats::FormatError;
 use crate::formats::edn::{Edn, EdnError, EdnReader};
 
-const NO_HISTORY: &str = "this is no history. Give Quorate's history.ndjson, or Jepsen's history.edn, history.txt or \
-                          jepsen.log";
+const NO_HISTORY: &str = "this is no history. Give Quorate's history.ndjson, or Jepsen's \
+    history.edn, history.txt or jepsen.log";
 
 /// Returns an error unless the text is EDN that is empty or begins with an event.
 pub(super) fn recognise(text: &str) -> Result<(), FormatError> {
     let mut reader = EdnReader::new(text);
-    let first =
-        reader.open().and_then(|inside| if inside && reader.close()? { Ok(None) } else { reader.next_element() });
+    let first = reader.open().and_then(|inside| {
+        if inside && reader.close()? { Ok(None) } else { reader.next_element() }
+    });
     match first {
         Ok(None) => Ok(()),
-        Ok(Some((_, first))) if ["process", "type"].iter().any(|field| first.untagged().get(field).is_some()) => Ok(()),
+        Ok(Some((_, first)))
+            if ["process", "type"].iter().any(|field| first.untagged().get(field).is_some()) =>
+        {
+            Ok(())
+        }
         Ok(Some((at, _))) => Err(FormatError::at(text, at, NO_HISTORY)),
-        Err(error) => Err(FormatError::at(text, error.at, format!("{}, so {NO_HISTORY}", error.message))),
+        Err(error) => {
+            Err(FormatError::at(text, error.at, format!("{}, so {NO_HISTORY}", error.message)))
+        }
     }
 }
 
 pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), FormatError> {
-    let unreadable =
-        |error: EdnError| FormatError::at(text, error.at, format!("{}. Mend or remove this event", error.message));
+    let unreadable = |error: EdnError| {
+        FormatError::at(text, error.at, format!("{}. Mend or remove this event", error.message))
+    };
     let mut reader = EdnReader::new(text);
     let inside = reader.open().map_err(unreadable)?;
     let mut line = 1;
@@ -30,7 +38,10 @@ pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), Forma
     let mut last_index = None;
     while !(inside && reader.close().map_err(unreadable)?) {
         let Some((at, element)) = reader.next_element().map_err(unreadable)? else {
-            let torn = FormatError::new(line, "the history is cut off after this event. Close its bracket");
+            let torn = FormatError::new(
+                line,
+                "the history is cut off after this event. Close its bracket",
+            );
             return if inside { Err(torn) } else { Ok(()) };
         };
         line += text[counted..at].matches('\n').count();
@@ -39,7 +50,10 @@ pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), Forma
         if let Some(&Edn::Int(index)) = element.untagged().get("index")
             && last_index.replace(index).is_some_and(|last| index < last)
         {
-            return Err(FormatError::new(line, "the :index goes back. Check one run, with its events in order"));
+            return Err(FormatError::new(
+                line,
+                "the :index goes back. Check one run, with its events in order",
+            ));
         }
         if let Some(event) = event(line, element)? {
             log.push(event)?;
@@ -47,13 +61,18 @@ pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), Forma
     }
     match reader.next_element().map_err(unreadable)? {
         None => Ok(()),
-        Some((at, _)) => Err(FormatError::at(text, at, "more follows the history. Put each history in its own file")),
+        Some((at, _)) => Err(FormatError::at(
+            text,
+            at,
+            "more follows the history. Put each history in its own file",
+        )),
     }
 }
 
 /// Returns the event of a client, or none for the nemesis.
 fn event(line: usize, mut element: Edn<'_>) -> Result<Option<LogEvent<'_>>, FormatError> {
-    let error = |message: &str| FormatError::new(line, format!("{message}. Mend or remove this event"));
+    let error =
+        |message: &str| FormatError::new(line, format!("{message}. Mend or remove this event"));
     while let Edn::Tagged(_, inner) = element {
         element = *inner;
     }
@@ -76,7 +95,9 @@ fn event(line: usize, mut element: Edn<'_>) -> Result<Option<LogEvent<'_>>, Form
             return Err(error(&format!("{name} is there twice")));
         }
     }
-    let process = process.filter(|process| *process != Edn::Nil).ok_or_else(|| error("the :process is missing"))?;
+    let process = process
+        .filter(|process| *process != Edn::Nil)
+        .ok_or_else(|| error("the :process is missing"))?;
     let process = process.to_string();
     if is_nemesis(&process) {
         return Ok(None);

@@ -52,7 +52,10 @@ pub fn read(text: &str, model: Option<HistoryModel>) -> Result<JepsenHistory, Je
     let history = without_nul(text).and(read).and_then(|()| {
         if log.calls.is_empty() {
             let last = text.lines().count().max(1);
-            return Err(FormatError::new(last, "the file ends without any call of a client, so nothing was checked"));
+            return Err(FormatError::new(
+                last,
+                "the file ends without any call of a client, so nothing was checked",
+            ));
         }
         let (objects, with_keys) = objects::of(&log, model)?;
         Ok(JepsenHistory::new(objects, with_keys, &log))
@@ -62,7 +65,8 @@ pub fn read(text: &str, model: Option<HistoryModel>) -> Result<JepsenHistory, Je
 
 /// Returns an error at the first NUL. A crash leaves them in place of any number of events.
 fn without_nul(text: &str) -> Result<(), FormatError> {
-    let message = "NUL bytes may stand for lost events. Check another copy of the history, or mend this line";
+    let message =
+        "NUL bytes may stand for lost events. Check another copy of the history, or mend this line";
     text.find('\0').map_or(Ok(()), |at| Err(FormatError::at(text, at, message)))
 }
 
@@ -120,7 +124,10 @@ struct LoggedCall<'a> {
 impl<'a> LoggedCall<'a> {
     /// Returns the completion and its time, if it is of this kind.
     fn ended(&self, kind: Kind) -> Option<(u64, &LogEvent<'a>)> {
-        self.completion.as_ref().filter(|(_, event)| event.kind == kind).map(|(at, event)| (*at, event))
+        self.completion
+            .as_ref()
+            .filter(|(_, event)| event.kind == kind)
+            .map(|(at, event)| (*at, event))
     }
 }
 
@@ -141,11 +148,17 @@ impl<'a> CallLog<'a> {
         let at = self.events;
         let next_number = self.processes.len() as u64;
         self.events += 1;
-        let (number, under_way) = self.processes.entry(event.process.clone()).or_insert((next_number, None));
+        let (number, under_way) =
+            self.processes.entry(event.process.clone()).or_insert((next_number, None));
         let problem = match (event.kind, under_way.take().map(|call| &mut self.calls[call])) {
             (Kind::Invoke, None) => {
                 *under_way = Some(self.calls.len());
-                self.calls.push(LoggedCall { process: *number, invoked_at: at, invocation: event, completion: None });
+                self.calls.push(LoggedCall {
+                    process: *number,
+                    invoked_at: at,
+                    invocation: event,
+                    completion: None,
+                });
                 return Ok(());
             }
             (Kind::Invoke, Some(call)) => {
@@ -156,12 +169,18 @@ impl<'a> CallLog<'a> {
                 return Ok(());
             }
             (_, Some(call)) => {
-                format!("completes :{}, but invoked something else in line {}", short(event.f), call.invocation.line)
+                format!(
+                    "completes :{}, but invoked something else in line {}",
+                    short(event.f),
+                    call.invocation.line
+                )
             }
             (_, None) => format!("completes :{}, but has invoked nothing", short(event.f)),
         };
         let process = short(&event.process);
-        Err(event.error(format!("process {process} {problem}. Check one whole run, or remove this event")))
+        Err(event.error(format!(
+            "process {process} {problem}. Check one whole run, or remove this event"
+        )))
     }
 }
 

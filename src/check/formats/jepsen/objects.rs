@@ -40,18 +40,22 @@ pub(super) fn of(
     model: Option<HistoryModel>,
 ) -> Result<(ObjectCalls, Option<ObjectCalls>), FormatError> {
     let invocations = || log.calls.iter().map(|call| &call.invocation);
-    let model = model.or_else(|| invocations().find_map(model_of)).unwrap_or(HistoryModel::CasRegister);
+    let model =
+        model.or_else(|| invocations().find_map(model_of)).unwrap_or(HistoryModel::CasRegister);
     if let Some(event) = invocations().find(|event| !operations(model).contains(&event.f)) {
         let f = short(event.f);
         let known = operations(model).join(", :");
-        let fits = |other: &HistoryModel| invocations().all(|event| operations(*other).contains(&event.f));
+        let fits =
+            |other: &HistoryModel| invocations().all(|event| operations(*other).contains(&event.f));
         let advice = match HistoryModel::ALL.into_iter().find(fits) {
             Some(other) => format!("Pass --model {other}"),
-            None => "No model has all operations of this file. Use another checker, or remove these calls if they \
-                     change nothing"
+            None => "No model has all operations of this file. Use another checker, or remove \
+                these calls if they change nothing"
                 .to_owned(),
         };
-        return Err(event.error(format!("a {model} has no operation :{f}, only :{known}. {advice}")));
+        return Err(
+            event.error(format!("a {model} has no operation :{f}, only :{known}. {advice}"))
+        );
     }
     let read = |keys| CallReader { log, keys }.objects(model);
     if has_keys(log, model)? {
@@ -63,7 +67,10 @@ pub(super) fn of(
         // Reads that are invoked with nil show no key, but their results may.
         ObjectCalls::Register(..) if pairs_are_alike(log) => read(KeyPlace::Pair).ok(),
         ObjectCalls::Mutex(_) if may_name_locks(log)? => Some(read(KeyPlace::Value)?),
-        ObjectCalls::Register(..) | ObjectCalls::Mutex(_) | ObjectCalls::MultiRegister(_) | ObjectCalls::Kv(_) => None,
+        ObjectCalls::Register(..)
+        | ObjectCalls::Mutex(_)
+        | ObjectCalls::MultiRegister(_)
+        | ObjectCalls::Kv(_) => None,
     };
     Ok((objects, with_keys))
 }
@@ -83,7 +90,8 @@ fn operations(model: HistoryModel) -> &'static [&'static str] {
 /// itself away with `:write [1 2]` beside `:cas [[1 2] [3 4]]`, or with `:cas [nil [1 2]]`.
 fn pairs_are_alike(log: &CallLog) -> bool {
     let firsts = || log.calls.iter().filter_map(|call| Some(tuple(&call.invocation.value)?.0));
-    firsts().all(|first| tuple(first).is_some()) || firsts().all(|first| tuple(first).is_none() && *first != Edn::Nil)
+    firsts().all(|first| tuple(first).is_some())
+        || firsts().all(|first| tuple(first).is_none() && *first != Edn::Nil)
 }
 
 /// Returns whether the calls on a lock have different values, which may name holders or locks.
@@ -92,9 +100,9 @@ fn may_name_locks(log: &CallLog) -> Result<bool, FormatError> {
     let mut names = invocations().map(|event| &event.value).filter(|name| **name != Edn::Nil);
     let differ = names.next().is_some_and(|first| names.any(|name| name != first));
     match invocations().find(|event| differ && event.value == Edn::Nil) {
-        Some(event) => {
-            Err(event.error("other calls may name their lock, but this one does not. Give each event a :key"))
-        }
+        Some(event) => Err(event.error(
+            "other calls may name their lock, but this one does not. Give each event a :key",
+        )),
         None => Ok(differ),
     }
 }
@@ -102,16 +110,27 @@ fn may_name_locks(log: &CallLog) -> Result<bool, FormatError> {
 /// Returns the model that an invocation belongs to, unless a register may have it.
 fn model_of(event: &LogEvent) -> Option<HistoryModel> {
     let is_txn = |value: &Edn| {
-        matches!(value, Edn::Sequence(parts)
-            if matches!(parts.first(), Some(Edn::Sequence(part))
-                if matches!(part[..], [Edn::Keyword("r" | "read" | "w" | "write" | "append"), _, _])))
+        matches!(
+            value,
+            Edn::Sequence(parts)
+                if matches!(
+                    parts.first(),
+                    Some(Edn::Sequence(part))
+                        if matches!(
+                            part[..],
+                            [Edn::Keyword("r" | "read" | "w" | "write" | "append"), _, _]
+                        )
+                )
+        )
     };
     let inner = tuple(&event.value).map(|(_, value)| value);
     match event.f {
         "acquire" | "release" => Some(HistoryModel::Mutex),
         "get" | "put" | "append" => Some(HistoryModel::Kv),
         "txn" => Some(HistoryModel::MultiRegister),
-        "read" | "write" if is_txn(&event.value) || inner.is_some_and(is_txn) => Some(HistoryModel::MultiRegister),
+        "read" | "write" if is_txn(&event.value) || inner.is_some_and(is_txn) => {
+            Some(HistoryModel::MultiRegister)
+        }
         _ => None,
     }
 }
@@ -120,7 +139,9 @@ fn model_of(event: &LogEvent) -> Option<HistoryModel> {
 fn tuple<'e, 'a>(element: &'e Edn<'a>) -> Option<(&'e Edn<'a>, &'e Edn<'a>)> {
     match element {
         Edn::Sequence(pair) if pair.len() == 2 => Some((&pair[0], &pair[1])),
-        Edn::Tagged(_, record) => tuple(record).or_else(|| record.get("key").zip(record.get("value"))),
+        Edn::Tagged(_, record) => {
+            tuple(record).or_else(|| record.get("key").zip(record.get("value")))
+        }
         _ => None,
     }
 }
@@ -129,7 +150,9 @@ fn tuple<'e, 'a>(element: &'e Edn<'a>) -> Option<(&'e Edn<'a>, &'e Edn<'a>)> {
 fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
     let is_sequence = |element: &Edn| matches!(element, Edn::Sequence(_));
     let shows = |event: &LogEvent| {
-        let Some((first, second)) = tuple(&event.value).filter(|_| event.key.is_none()) else { return Some(false) };
+        let Some((first, second)) = tuple(&event.value).filter(|_| event.key.is_none()) else {
+            return Some(false);
+        };
         match (model, event.f) {
             (HistoryModel::MultiRegister, _) => {
                 Some(matches!(second, Edn::Sequence(parts) if parts.iter().all(is_sequence)))
@@ -153,7 +176,8 @@ fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
     match shown.find(|(other, _)| *other != has_keys) {
         None => Ok(has_keys),
         Some((_, event)) => Err(event.error(format!(
-            "of this call and that of line {}, only one has [key value]. Give a key to all calls or to none",
+            "of this call and that of line {}, only one has [key value]. Give a key to all calls \
+             or to none",
             first.line
         ))),
     }
@@ -170,12 +194,17 @@ impl Operand<'_, '_> {
     fn expected(self, what: &str) -> FormatError {
         let f = self.event.f;
         let found = short(&self.event.value);
-        self.event.error(format!("expected {what} for :{f}, found {found}. Mend or remove this call"))
+        self.event
+            .error(format!("expected {what} for :{f}, found {found}. Mend or remove this call"))
     }
 
     /// Returns a part of the operand as a value that can be compared.
     fn value(self, part: &Edn) -> Result<Value, FormatError> {
-        if part.is_opaque() { Err(self.expected("a value that is printed in full")) } else { Ok(value(part)) }
+        if part.is_opaque() {
+            Err(self.expected("a value that is printed in full"))
+        } else {
+            Ok(value(part))
+        }
     }
 }
 
@@ -212,13 +241,19 @@ impl<'l, 'a> CallReader<'l, 'a> {
             HistoryModel::MultiRegister => ObjectCalls::MultiRegister(self.calls(txn)?),
             HistoryModel::Kv => ObjectCalls::Kv(self.calls(kv)?),
             HistoryModel::Mutex => ObjectCalls::Mutex(self.calls(mutex)?),
-            HistoryModel::Register | HistoryModel::CasRegister | HistoryModel::Names | HistoryModel::Groups => {
+            HistoryModel::Register
+            | HistoryModel::CasRegister
+            | HistoryModel::Names
+            | HistoryModel::Groups => {
                 ObjectCalls::Register(self.calls(register)?, self.failed_writes())
             }
         })
     }
 
-    fn split(&self, event: &'l LogEvent<'a>) -> Result<(Option<String>, Operand<'l, 'a>), FormatError> {
+    fn split(
+        &self,
+        event: &'l LogEvent<'a>,
+    ) -> Result<(Option<String>, Operand<'l, 'a>), FormatError> {
         let whole = Operand { event, element: &event.value };
         match self.keys {
             KeyPlace::Field => return Ok((event.key.as_ref().map(Edn::to_string), whole)),
@@ -241,21 +276,28 @@ impl<'l, 'a> CallReader<'l, 'a> {
                 continue;
             }
             let ok = logged.ended(Kind::Ok);
-            let lacks_key =
-                self.keys == KeyPlace::Pair && logged.invocation.f == "read" && logged.invocation.value == Edn::Nil;
+            let lacks_key = self.keys == KeyPlace::Pair
+                && logged.invocation.f == "read"
+                && logged.invocation.value == Edn::Nil;
             let (key, asked) = match ok {
                 Some((_, completion)) if lacks_key => self.split(completion)?,
                 None if lacks_key => continue,
                 Some(_) | None => self.split(&logged.invocation)?,
             };
             if logged.invocation.key.is_some() != self.log.calls[0].invocation.key.is_some() {
-                return Err(logged.invocation.error("only some calls have a :key. Give one to all calls or to none"));
+                return Err(logged
+                    .invocation
+                    .error("only some calls have a :key. Give one to all calls or to none"));
             }
             let answer = match ok {
                 // Some clients answer a write with nothing.
-                Some((_, event)) if event.value == Edn::Nil && !is_read(event.f) => Some(Operand { event, ..asked }),
+                Some((_, event)) if event.value == Edn::Nil && !is_read(event.f) => {
+                    Some(Operand { event, ..asked })
+                }
                 Some((_, event)) => match self.split(event)? {
-                    (Some(other), answer) if self.keys != KeyPlace::Value && Some(&other) != key.as_ref() => {
+                    (Some(other), answer)
+                        if self.keys != KeyPlace::Value && Some(&other) != key.as_ref() =>
+                    {
                         return Err(answer.expected("the key of the invocation"));
                     }
                     (_, answer) => Some(answer),
@@ -267,7 +309,8 @@ impl<'l, 'a> CallReader<'l, 'a> {
                 Some(at) => (Some(at), R::MISMATCH),
                 None => (ok.map(|(at, _)| at), result),
             };
-            let call = Call { process: logged.process, op, invoke: logged.invoked_at, complete, result };
+            let call =
+                Call { process: logged.process, op, invoke: logged.invoked_at, complete, result };
             calls.push(KeyedCall { key: key.unwrap_or_default(), call });
         }
         Ok(calls)
@@ -276,16 +319,24 @@ impl<'l, 'a> CallReader<'l, 'a> {
     /// Returns the time of the completion, if the call is a `:cas` that found another value.
     fn mismatch(&self, call: &LoggedCall) -> Option<u64> {
         let (at, failed) = call.ended(Kind::Fail)?;
-        (self.log.failed_cas_is_mismatch && failed.f == "cas" && failed.value == call.invocation.value).then_some(at)
+        (self.log.failed_cas_is_mismatch
+            && failed.f == "cas"
+            && failed.value == call.invocation.value)
+            .then_some(at)
     }
 
     fn failed_writes(&self) -> FailedWrites {
         let mut writes = FailedWrites::new();
-        for call in
-            self.log.calls.iter().filter(|call| call.invocation.f == "write" && call.ended(Kind::Fail).is_some())
+        for call in self
+            .log
+            .calls
+            .iter()
+            .filter(|call| call.invocation.f == "write" && call.ended(Kind::Fail).is_some())
         {
             if let Ok((key, written)) = self.split(&call.invocation) {
-                writes.entry((key.unwrap_or_default(), value(written.element))).or_insert(call.invoked_at);
+                writes
+                    .entry((key.unwrap_or_default(), value(written.element)))
+                    .or_insert(call.invoked_at);
             }
         }
         writes
@@ -310,17 +361,25 @@ fn is_read(f: &str) -> bool {
 }
 
 /// Returns what a call wrote. If only its completion says so, that counts, as it does for Knossos.
-fn written<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Result<Operand<'e, 'a>, FormatError> {
+fn written<'e, 'a>(
+    asked: Operand<'e, 'a>,
+    answer: Option<Operand<'e, 'a>>,
+) -> Result<Operand<'e, 'a>, FormatError> {
     match answer {
         Some(answer) if *asked.element == Edn::Nil => Ok(answer),
-        Some(answer) if *answer.element != Edn::Nil && value(answer.element) != value(asked.element) => {
+        Some(answer)
+            if *answer.element != Edn::Nil && value(answer.element) != value(asked.element) =>
+        {
             Err(answer.expected("the value of the invocation"))
         }
         Some(_) | None => Ok(asked),
     }
 }
 
-fn register<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<RegisterOp, RegisterRet> {
+fn register<'e, 'a>(
+    asked: Operand<'e, 'a>,
+    answer: Option<Operand<'e, 'a>>,
+) -> Converted<RegisterOp, RegisterRet> {
     if asked.event.f == "read" {
         let read = answer.map(|answer| answer.value(answer.element)).transpose()?;
         return Ok((RegisterOp::Read, read.map(RegisterRet::Read)));
@@ -343,11 +402,16 @@ fn txn<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Conve
     let parts = parts.iter().map(|part| {
         let Edn::Sequence(part) = part else { return Err(expected()) };
         match &part[..] {
-            [Edn::Keyword("read" | "r"), key, read] => {
-                Ok(TxnPart::Read(operand.value(key)?, answer.map(|_| operand.value(read)).transpose()?))
+            [Edn::Keyword("read" | "r"), key, read] => Ok(TxnPart::Read(
+                operand.value(key)?,
+                answer.map(|_| operand.value(read)).transpose()?,
+            )),
+            [Edn::Keyword("write" | "w"), key, new] => {
+                Ok(TxnPart::Write(operand.value(key)?, operand.value(new)?))
             }
-            [Edn::Keyword("write" | "w"), key, new] => Ok(TxnPart::Write(operand.value(key)?, operand.value(new)?)),
-            [Edn::Keyword("append"), ..] => Err(operand.event.error("lists have no model here. Check them with Elle")),
+            [Edn::Keyword("append"), ..] => {
+                Err(operand.event.error("lists have no model here. Check them with Elle"))
+            }
             _ => Err(expected()),
         }
     });
@@ -366,13 +430,24 @@ fn kv<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Conver
         _ => Err(operand.expected("a string")),
     };
     let op = match asked.event.f {
-        "get" => return Ok((KvOp::Get, answer.map(text).transpose()?.map(|got| KvRet::Got(Text::new(&got))))),
+        "get" => {
+            return Ok((
+                KvOp::Get,
+                answer.map(text).transpose()?.map(|got| KvRet::Got(Text::new(&got))),
+            ));
+        }
         "put" => KvOp::Put(text(written(asked, answer)?)?),
         _ => KvOp::Append(text(written(asked, answer)?)?),
     };
     Ok((op, answer.map(|_| KvRet::Done)))
 }
 
-fn mutex<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<MutexOp, ()> {
-    Ok((if asked.event.f == "acquire" { MutexOp::Acquire } else { MutexOp::Release }, answer.map(|_| ())))
+fn mutex<'e, 'a>(
+    asked: Operand<'e, 'a>,
+    answer: Option<Operand<'e, 'a>>,
+) -> Converted<MutexOp, ()> {
+    Ok((
+        if asked.event.f == "acquire" { MutexOp::Acquire } else { MutexOp::Release },
+        answer.map(|_| ()),
+    ))
 }

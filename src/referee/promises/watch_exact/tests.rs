@@ -13,18 +13,33 @@ fn changes_of(event: &HistoryEvent) -> &[WatchedChange] {
 }
 
 /// Changes the list of changes in each event of one watcher, or of all. Empty events go.
-pub fn rewrite(edit: &mut Edit, watcher: Option<Process>, change: impl Fn(&mut Vec<WatchedChange>)) {
-    for event in edit.events.iter_mut().filter(|event| watcher.is_none_or(|watcher| watcher == event.process)) {
+pub fn rewrite(
+    edit: &mut Edit,
+    watcher: Option<Process>,
+    change: impl Fn(&mut Vec<WatchedChange>),
+) {
+    for event in edit
+        .events
+        .iter_mut()
+        .filter(|event| watcher.is_none_or(|watcher| watcher == event.process))
+    {
         if let Operation::Watched(WatcherEvent::Change { changes, .. }) = &mut event.operation {
             change(changes);
         }
     }
     edit.remove(|event| {
-        matches!(&event.operation, Operation::Watched(WatcherEvent::Change { changes, .. }) if changes.is_empty())
+        matches!(
+            &event.operation,
+            Operation::Watched(WatcherEvent::Change { changes, .. }) if changes.is_empty()
+        )
     });
 }
 
-pub fn drop_changes(edit: &mut Edit, watcher: Option<Process>, is_dropped: impl Fn(&WatchedChange) -> bool) {
+pub fn drop_changes(
+    edit: &mut Edit,
+    watcher: Option<Process>,
+    is_dropped: impl Fn(&WatchedChange) -> bool,
+) {
     rewrite(edit, watcher, |changes| changes.retain(|change| !is_dropped(change)));
 }
 
@@ -35,8 +50,10 @@ pub fn pick_change<'a>(
     fits: impl Fn(&WatchedChange) -> bool,
 ) -> Option<(&'a HistoryEvent, &'a WatchedChange)> {
     let events = real.run.events.iter().filter(|event| !changes_of(event).is_empty());
-    let events = events.filter(|event| next_of(real, event).is_some_and(|next| !changes_of(next).is_empty()));
-    let changes = events.flat_map(|event| changes_of(event).iter().map(move |change| (event, change)));
+    let events = events
+        .filter(|event| next_of(real, event).is_some_and(|next| !changes_of(next).is_empty()));
+    let changes =
+        events.flat_map(|event| changes_of(event).iter().map(move |change| (event, change)));
     edit.pick(changes.filter(|(_, change)| !change.key.is_empty() && fits(change)))
 }
 
@@ -47,19 +64,28 @@ fn next_of<'a>(real: &Timeline<'a>, event: &HistoryEvent) -> Option<&'a HistoryE
 /// Keeps a change of that kind from all watchers.
 fn withhold(real: &Timeline, edit: &mut Edit, kind: ChangeKind, of_group: bool) -> Option<String> {
     // An end whose call has no answer need not have happened.
-    let is_answered =
-        |key: &str| real.ops.iter().all(|op| op.key().as_str() != key || !op.possible() || op.acked().is_some());
+    let is_answered = |key: &str| {
+        real.ops.iter().all(|op| op.key().as_str() != key || !op.possible() || op.acked().is_some())
+    };
     let fits = |change: &WatchedChange| change.kind == kind && change.of_group == of_group;
-    let (_, change) =
-        pick_change(real, edit, |change| fits(change) && (change.lease.is_some() || is_answered(&change.key)))?;
+    let (_, change) = pick_change(real, edit, |change| {
+        fits(change) && (change.lease.is_some() || is_answered(&change.key))
+    })?;
     drop_changes(edit, None, |other| other == change);
     Some(change.key.clone())
 }
 
 /// Tells all watchers something else in place of a change of that kind.
-fn falsify(real: &Timeline, edit: &mut Edit, kind: ChangeKind, lie: fn(&mut WatchedChange)) -> Option<String> {
+fn falsify(
+    real: &Timeline,
+    edit: &mut Edit,
+    kind: ChangeKind,
+    lie: fn(&mut WatchedChange),
+) -> Option<String> {
     let (_, change) = pick_change(real, edit, |change| change.kind == kind)?;
-    rewrite(edit, None, |changes| changes.iter_mut().filter(|other| *other == change).for_each(lie));
+    rewrite(edit, None, |changes| {
+        changes.iter_mut().filter(|other| *other == change).for_each(lie)
+    });
     Some(change.key.clone())
 }
 
@@ -68,15 +94,24 @@ fn tell(edit: &mut Edit, after: &HistoryEvent, nanoseconds: u64, event: WatcherE
 }
 
 fn revision_of(event: &HistoryEvent) -> Option<u64> {
-    let Operation::Watched(WatcherEvent::Change { revision, .. }) = event.operation else { return None };
+    let Operation::Watched(WatcherEvent::Change { revision, .. }) = event.operation else {
+        return None;
+    };
     revision
 }
 
 /// Gives a watcher a resync and a state, made of its own events, after one of its grants.
-fn resync(real: &Timeline, edit: &mut Edit, lie: fn(&mut Vec<WatchedChange>, &WatchedChange)) -> Option<String> {
+fn resync(
+    real: &Timeline,
+    edit: &mut Edit,
+    lie: fn(&mut Vec<WatchedChange>, &WatchedChange),
+) -> Option<String> {
     let (event, granted) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
     let mut entries = Vec::new();
-    for earlier in real.run.events[..=event.index as usize].iter().filter(|other| other.process == event.process) {
+    for earlier in real.run.events[..=event.index as usize]
+        .iter()
+        .filter(|other| other.process == event.process)
+    {
         if let Operation::Watched(WatcherEvent::State { entries: state, .. }) = &earlier.operation {
             entries.clone_from(state);
         }
@@ -95,11 +130,15 @@ pub const MUTATIONS: &[Mutation] = &[
     Mutation::convicted("cp", "no watcher gets a registration", |real, edit| {
         withhold(real, edit, ChangeKind::Granted, false)
     }),
-    Mutation::convicted("cp", "no watcher gets a join", |real, edit| withhold(real, edit, ChangeKind::Granted, true)),
+    Mutation::convicted("cp", "no watcher gets a join", |real, edit| {
+        withhold(real, edit, ChangeKind::Granted, true)
+    }),
     Mutation::convicted("cp", "no watcher gets the end of a name", |real, edit| {
         withhold(real, edit, ChangeKind::Ended, false)
     }),
-    Mutation::convicted("cp", "no watcher gets a leave", |real, edit| withhold(real, edit, ChangeKind::Ended, true)),
+    Mutation::convicted("cp", "no watcher gets a leave", |real, edit| {
+        withhold(real, edit, ChangeKind::Ended, true)
+    }),
     Mutation::convicted("cp", "an expiry lacks one of its entries", |real, edit| {
         withhold(real, edit, ChangeKind::Expired, true)
     }),
@@ -111,7 +150,9 @@ pub const MUTATIONS: &[Mutation] = &[
         let last = real.names.all().map(|grant| grant.invoked).max()?;
         let is_early = |lease: &str| real.leases[lease].due() + 3 * SECOND < last;
         let (_, change) = pick_change(real, edit, |change| {
-            change.kind == ChangeKind::Expired && change.of_group && change.lease.as_deref().is_some_and(is_early)
+            change.kind == ChangeKind::Expired
+                && change.of_group
+                && change.lease.as_deref().is_some_and(is_early)
         })?;
         drop_changes(edit, None, |change| change.kind.is_expiry());
         Some(change.key.clone())
@@ -151,9 +192,13 @@ pub const MUTATIONS: &[Mutation] = &[
             let grant = real.grant(&change.key, &change.token);
             grant.is_some_and(|grant| real.names.given_up_at(grant).is_none())
         };
-        let (_, granted) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted && is_kept(change))?;
+        let (_, granted) = pick_change(real, edit, |change| {
+            change.kind == ChangeKind::Granted && is_kept(change)
+        })?;
         let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
-        rewrite(edit, None, |changes| changes.extend(changes.contains(granted).then(|| end.clone())));
+        rewrite(edit, None, |changes| {
+            changes.extend(changes.contains(granted).then(|| end.clone()))
+        });
         Some(granted.key.clone())
     }),
     Mutation::convicted("cp", "a watcher gets keys that it has not asked for", |real, edit| {
@@ -168,10 +213,18 @@ pub const MUTATIONS: &[Mutation] = &[
     Mutation::convicted("cp", "the state after a resync lacks a grant", |real, edit| {
         resync(real, edit, |entries, granted| entries.retain(|entry| entry != granted))
     }),
-    Mutation::convicted("cp", "the state after a resync has a grant that nobody made", |real, edit| {
-        resync(real, edit, |entries, granted| entries.push(WatchedChange { owner: "ghost".into(), ..granted.clone() }))
+    Mutation::convicted(
+        "cp",
+        "the state after a resync has a grant that nobody made",
+        |real, edit| {
+            resync(real, edit, |entries, granted| {
+                entries.push(WatchedChange { owner: "ghost".into(), ..granted.clone() })
+            })
+        },
+    ),
+    Mutation::harmless("cp", "a watcher gets a resync and a true state", |real, edit| {
+        resync(real, edit, |_, _| ())
     }),
-    Mutation::harmless("cp", "a watcher gets a resync and a true state", |real, edit| resync(real, edit, |_, _| ())),
     Mutation::harmless("cp", "a watcher stops reading", |real, edit| {
         let (event, _) = pick_change(real, edit, |_| true)?;
         edit.remove(|other| other.process == event.process && other.index >= event.index);
@@ -179,16 +232,31 @@ pub const MUTATIONS: &[Mutation] = &[
     }),
     Mutation::harmless("cp", "no write about a key is answered", |real, edit| {
         let (_, change) = pick_change(real, edit, |_| true)?;
-        for op in real.ops.iter().filter(|op| op.key().as_str() == change.key && op.writes() && op.acked().is_some()) {
+        for op in real
+            .ops
+            .iter()
+            .filter(|op| op.key().as_str() == change.key && op.writes() && op.acked().is_some())
+        {
             edit.unanswer(op, EventKind::Info);
         }
         Some(change.key.clone())
     }),
-    Mutation::unknown("cp", "every stream that should continue begins with resync", |real, edit| {
-        let is_resumed = |event: &&HistoryEvent| {
-            matches!(event.operation, Operation::Watched(WatcherEvent::Begun { after: Some(_), .. }))
-        };
-        real.run.events.iter().filter(is_resumed).for_each(|event| tell(edit, event, 1, WatcherEvent::Resync));
-        Some(String::new())
-    }),
+    Mutation::unknown(
+        "cp",
+        "every stream that should continue begins with resync",
+        |real, edit| {
+            let is_resumed = |event: &&HistoryEvent| {
+                matches!(
+                    event.operation,
+                    Operation::Watched(WatcherEvent::Begun { after: Some(_), .. })
+                )
+            };
+            real.run
+                .events
+                .iter()
+                .filter(is_resumed)
+                .for_each(|event| tell(edit, event, 1, WatcherEvent::Resync));
+            Some(String::new())
+        },
+    ),
 ];

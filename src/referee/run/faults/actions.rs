@@ -208,7 +208,9 @@ impl FaultAction {
     /// Returns the links that the action concerns; none if it concerns nodes.
     pub fn links(&self) -> &[DirectedLink] {
         match self {
-            Self::Cut(Cut { links }) | Self::Lose(Lose { links, .. }) | Self::Delay(Delay { links, .. }) => links,
+            Self::Cut(Cut { links })
+            | Self::Lose(Lose { links, .. })
+            | Self::Delay(Delay { links, .. }) => links,
             Self::DropAnswers(_)
             | Self::Kill(_)
             | Self::CutPower(_)
@@ -230,7 +232,9 @@ impl FaultAction {
             items.sort_unstable();
         }
         match self {
-            Self::Cut(Cut { links }) | Self::Lose(Lose { links, .. }) | Self::Delay(Delay { links, .. }) => {
+            Self::Cut(Cut { links })
+            | Self::Lose(Lose { links, .. })
+            | Self::Delay(Delay { links, .. }) => {
                 replace(links, |(from, to)| (new(from), new(to)));
             }
             Self::DropAnswers(DropAnswers { nodes, .. })
@@ -242,7 +246,9 @@ impl FaultAction {
             | Self::HangDisk(HangDisk { nodes })
             | Self::SlowDisk(SlowDisk { nodes, .. })
             | Self::Corrupt(Corrupt { nodes, .. }) => replace(nodes, new),
-            Self::Skew(Skew { offsets_ms }) => replace(offsets_ms, |(node, offset_ms)| (new(node), offset_ms)),
+            Self::Skew(Skew { offsets_ms }) => {
+                replace(offsets_ms, |(node, offset_ms)| (new(node), offset_ms))
+            }
             Self::Transfer(Transfer { to }) => *to = new(*to),
         }
     }
@@ -255,7 +261,9 @@ impl FaultAction {
             Self::FillDisk(FillDisk { nodes }) | Self::Corrupt(Corrupt { nodes, .. }) => {
                 nodes.retain(|node| servers.insert(server_of(*node)));
             }
-            Self::Skew(Skew { offsets_ms }) => offsets_ms.retain(|(node, _)| servers.insert(server_of(*node))),
+            Self::Skew(Skew { offsets_ms }) => {
+                offsets_ms.retain(|(node, _)| servers.insert(server_of(*node)))
+            }
             _ => return,
         }
         self.renumber(server_of);

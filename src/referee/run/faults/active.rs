@@ -69,8 +69,14 @@ impl ActiveFaults {
 
     /// Returns true if some node is partitioned or stopped by a fault that lasts longer than this.
     pub fn separates_for(&self, ms: u64) -> bool {
-        let mut long = self.by_id.values().filter(|fault| fault.until_ms.is_none_or(|until| until > fault.at_ms + ms));
-        long.any(|fault| !fault.action.cut().is_empty() || self.nodes.iter().any(|node| fault.action.stops(*node)))
+        let mut long = self
+            .by_id
+            .values()
+            .filter(|fault| fault.until_ms.is_none_or(|until| until > fault.at_ms + ms));
+        long.any(|fault| {
+            !fault.action.cut().is_empty()
+                || self.nodes.iter().any(|node| fault.action.stops(*node))
+        })
     }
 
     fn actions(&self) -> impl DoubleEndedIterator<Item = &FaultAction> {
@@ -97,14 +103,17 @@ impl ActiveFaults {
     /// Returns whether the links between two nodes neither lose messages nor are slow.
     pub fn is_cut_or_whole(&self, one: NodeId, other: NodeId) -> bool {
         let links = self.links();
-        let is_bad = |link: &DirectedLink| links.loss.contains_key(link) || links.delay.contains_key(link);
+        let is_bad =
+            |link: &DirectedLink| links.loss.contains_key(link) || links.delay.contains_key(link);
         !is_bad(&(one, other)) && !is_bad(&(other, one))
     }
 
     /// Returns how many percent of a node's answers never reach the client.
     pub fn answers_lost(&self, node: NodeId) -> u8 {
         let lost = self.actions().filter_map(|action| match action {
-            FaultAction::DropAnswers(DropAnswers { nodes, percent }) if nodes.contains(&node) => Some(*percent),
+            FaultAction::DropAnswers(DropAnswers { nodes, percent }) if nodes.contains(&node) => {
+                Some(*percent)
+            }
             _ => None,
         });
         lost.max().unwrap_or(0)
@@ -124,7 +133,8 @@ impl ActiveFaults {
     }
 
     pub fn is_up(&self, node: NodeId) -> bool {
-        let is_stopped = !self.running.contains(&node) && self.actions().any(|action| action.stops(node));
+        let is_stopped =
+            !self.running.contains(&node) && self.actions().any(|action| action.stops(node));
         !is_stopped && !self.failed.contains(&node)
     }
 
@@ -135,12 +145,17 @@ impl ActiveFaults {
 
     /// Returns the peers that answer a node.
     pub fn reach(&self, node: NodeId) -> BTreeSet<NodeId> {
-        self.nodes.iter().copied().filter(|peer| *peer != node && self.reaches(node, *peer)).collect()
+        self.nodes
+            .iter()
+            .copied()
+            .filter(|peer| *peer != node && self.reaches(node, *peer))
+            .collect()
     }
 
     /// Returns the peers that hear a node, even if no answer can come back.
     pub fn heard_by(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let hears = |peer: &NodeId| *peer != node && self.is_up(*peer) && !self.is_cut((node, *peer));
+        let hears =
+            |peer: &NodeId| *peer != node && self.is_up(*peer) && !self.is_cut((node, *peer));
         self.nodes.iter().copied().filter(hears).collect()
     }
 
@@ -186,7 +201,15 @@ mod tests {
     use super::*;
 
     fn fault(id: u64, action: impl Into<FaultAction>) -> Fault {
-        Fault { id, group: id, kind: FaultKind::Chaos, at_ms: 0, until_ms: Some(1), leader: 1, action: action.into() }
+        Fault {
+            id,
+            group: id,
+            kind: FaultKind::Chaos,
+            at_ms: 0,
+            until_ms: Some(1),
+            leader: 1,
+            action: action.into(),
+        }
     }
 
     fn active(nodes: u64, actions: Vec<FaultAction>) -> ActiveFaults {
@@ -197,8 +220,12 @@ mod tests {
 
     #[test]
     fn a_cut_makes_two_sides_until_it_ends() {
-        let mut active = active(3, vec![Cut { links: vec![(1, 2), (2, 1), (1, 3), (3, 1)] }.into()]);
-        assert_eq!([1, 2, 3].map(|node| active.side(node)), [Side::Minority, Side::Majority, Side::Majority]);
+        let mut active =
+            active(3, vec![Cut { links: vec![(1, 2), (2, 1), (1, 3), (3, 1)] }.into()]);
+        assert_eq!(
+            [1, 2, 3].map(|node| active.side(node)),
+            [Side::Minority, Side::Majority, Side::Majority]
+        );
         assert_eq!(active.reach(2), BTreeSet::from([3]));
         active.end(1);
         assert_eq!(active.side(1), Side::Whole);
@@ -208,7 +235,10 @@ mod tests {
     fn a_link_that_is_cut_in_one_direction_carries_no_answers() {
         let active = active(3, vec![Cut { links: vec![(1, 2)] }.into()]);
         assert!(!active.reaches(1, 2) && !active.reaches(2, 1) && active.reaches(2, 3));
-        assert_eq!((active.heard_by(1), active.heard_by(2)), (BTreeSet::from([3]), BTreeSet::from([1, 3])));
+        assert_eq!(
+            (active.heard_by(1), active.heard_by(2)),
+            (BTreeSet::from([3]), BTreeSet::from([1, 3]))
+        );
     }
 
     #[test]
@@ -221,8 +251,10 @@ mod tests {
 
     #[test]
     fn a_link_that_two_faults_cut_is_whole_when_both_are_over() {
-        let mut active =
-            active(3, vec![Cut { links: vec![(1, 2), (1, 3)] }.into(), Cut { links: vec![(1, 2)] }.into()]);
+        let mut active = active(
+            3,
+            vec![Cut { links: vec![(1, 2), (1, 3)] }.into(), Cut { links: vec![(1, 2)] }.into()],
+        );
         active.end(1);
         assert_eq!(active.links().cut, BTreeSet::from([(1, 2)]));
         active.end(2);

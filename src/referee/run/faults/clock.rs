@@ -15,11 +15,14 @@ const SWING_MS: i64 = 20_000;
 const SWING_FOR_MS: u64 = 600;
 
 /// Wall clocks jump, and then swing to and fro.
-pub(super) const SKEW: FaultSpec = FaultSpec::new("skew", "with wrong clocks", Several(jump_and_swing));
+pub(super) const SKEW: FaultSpec =
+    FaultSpec::new("skew", "with wrong clocks", Several(jump_and_swing));
 
 fn jump_and_swing(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let half = from.midpoint(until);
-    let swings = [BySeed(|nodes| skew(nodes, -SWING_MS)), BySeed(|nodes| skew(nodes, SWING_MS))].into_iter().cycle();
+    let swings = [BySeed(|nodes| skew(nodes, -SWING_MS)), BySeed(|nodes| skew(nodes, SWING_MS))]
+        .into_iter()
+        .cycle();
     let begins = (0..(until - half) / SWING_FOR_MS).map(|swing| half + swing * SWING_FOR_MS);
     let swings = swings.zip(begins).map(|(target, at)| (target, at, Some(at + SWING_FOR_MS)));
     [(BySeed(|nodes| skew(nodes, JUMP_MS)), from, Some(half))].into_iter().chain(swings).collect()
@@ -27,7 +30,8 @@ fn jump_and_swing(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<Faul
 
 /// Sets a minority off by that much, and one other node by as much in the other direction.
 fn skew(nodes: &Candidates, by: i64) -> FaultAction {
-    let mut offsets_ms = nodes.shuffled[..nodes.minority].iter().map(|node| (*node, by)).collect::<Vec<_>>();
+    let mut offsets_ms =
+        nodes.shuffled[..nodes.minority].iter().map(|node| (*node, by)).collect::<Vec<_>>();
     offsets_ms.push((nodes.shuffled[nodes.minority], -by));
     offsets_ms.sort_unstable();
     Skew { offsets_ms }.into()

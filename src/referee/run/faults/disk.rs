@@ -39,7 +39,9 @@ pub(super) const DISK_HANG: FaultSpec = FaultSpec {
         "the leader's disk hanging",
         Alternate([
             ByLeader(|_, leader, _| HangDisk { nodes: vec![leader] }.into()),
-            ByLeader(|nodes, leader, others| HangDisk { nodes: nodes.minority_with(leader, others) }.into()),
+            ByLeader(|nodes, leader, others| {
+                HangDisk { nodes: nodes.minority_with(leader, others) }.into()
+            }),
         ]),
     )
 };

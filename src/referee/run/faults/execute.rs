@@ -44,30 +44,44 @@ impl NemesisError {
 pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
     match &fault.action {
         // `ActiveFaults::links` defines how these actions change the links.
-        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => set_links(run, "cutting").await,
+        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
+            set_links(run, "cutting").await
+        }
         FaultAction::DropAnswers(_) => {
             // The referee's clients drop the answers themselves. This begins a new count.
             run.answers_dropped();
             installed("")
         }
         FaultAction::Kill(action) => kill(run, &action.nodes).await,
-        FaultAction::Pause(action) => on_all(&action.nodes, "pausing", TIMEOUT, |node| run.running.pause(node)).await,
+        FaultAction::Pause(action) => {
+            on_all(&action.nodes, "pausing", TIMEOUT, |node| run.running.pause(node)).await
+        }
         FaultAction::Skew(_) => set_clocks(run, fault.action.nodes()).await,
         FaultAction::Replace(action) => remove_members(run, &action.nodes).await,
-        FaultAction::Transfer(action) => match within(TIMEOUT, run.running.transfer(action.to)).await {
-            Ok(()) => installed(""),
-            Err(error) => uncertain(format!("{error:#}")),
-        },
+        FaultAction::Transfer(action) => {
+            match within(TIMEOUT, run.running.transfer(action.to)).await {
+                Ok(()) => installed(""),
+                Err(error) => uncertain(format!("{error:#}")),
+            }
+        }
         FaultAction::CutPower(action) => cut_power(run, &action.nodes, action.before_sync).await,
         FaultAction::FillDisk(action) => {
-            on_all(&action.nodes, "filling the disk of", TIMEOUT, |node| run.running.fill_disk(node)).await
+            on_all(&action.nodes, "filling the disk of", TIMEOUT, |node| {
+                run.running.fill_disk(node)
+            })
+            .await
         }
         FaultAction::Corrupt(action) => corrupt_disks(run, &action.nodes, action.seed).await,
         FaultAction::HangDisk(action) => {
             set_disks(run, &action.nodes, DiskFault { hang: true, ..DiskFault::default() }).await
         }
         FaultAction::SlowDisk(action) => {
-            set_disks(run, &action.nodes, DiskFault { sync_delay_ms: action.ms.into(), ..DiskFault::default() }).await
+            set_disks(
+                run,
+                &action.nodes,
+                DiskFault { sync_delay_ms: action.ms.into(), ..DiskFault::default() },
+            )
+            .await
         }
     }
 }
@@ -75,19 +89,24 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
 /// Undoes the action of a fault. The caller removes the fault from the active faults afterwards.
 pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
     match &fault.action {
-        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => heal_links(run, fault).await,
+        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
+            heal_links(run, fault).await
+        }
         FaultAction::DropAnswers(_) => match run.answers_dropped() {
             0 => uncertain("no answer came that could have been dropped"),
             _ => installed(""),
         },
         FaultAction::Kill(action) => restart(run, &action.nodes).await,
-        FaultAction::Pause(action) => on_all(&action.nodes, "resuming", TIMEOUT, |node| run.running.resume(node)).await,
+        FaultAction::Pause(action) => {
+            on_all(&action.nodes, "resuming", TIMEOUT, |node| run.running.resume(node)).await
+        }
         FaultAction::Skew(_) => {
             run.active_faults().end(fault.id);
             set_clocks(run, fault.action.nodes()).await
         }
         FaultAction::Replace(action) => {
-            on_all(&action.nodes, "replacing", REPLACE_TIMEOUT, |node| run.running.replace(node)).await
+            on_all(&action.nodes, "replacing", REPLACE_TIMEOUT, |node| run.running.replace(node))
+                .await
         }
         FaultAction::Transfer(_) => installed(""),
         FaultAction::CutPower(action) => restart(run, &action.nodes).await,
@@ -125,7 +144,10 @@ pub(super) async fn set_links(run: &RunContext, doing: &str) -> ActionResult {
 
 /// Kills the nodes concurrently. Otherwise the last ones would have time to save what they lack.
 async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
-    try_join_all(nodes.chunks(1).map(|one| on_all(one, "killing", TIMEOUT, |node| run.running.kill(node)))).await?;
+    try_join_all(
+        nodes.chunks(1).map(|one| on_all(one, "killing", TIMEOUT, |node| run.running.kill(node))),
+    )
+    .await?;
     installed("")
 }
 
@@ -134,14 +156,16 @@ async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 /// A node that exits instead stays down for the rest of the run, and the details say so. The others
 /// may then never serve, so they get only a few more seconds.
 async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
-    let restart = async |node: NodeId| (node, within(RESTART_TIMEOUT, run.running.restart(node)).await);
+    let restart =
+        async |node: NodeId| (node, within(RESTART_TIMEOUT, run.running.restart(node)).await);
     let mut restarts = nodes.iter().copied().map(restart).collect::<FuturesUnordered<_>>();
     let mut failures = Vec::new();
     let mut limit = Duration::MAX;
     while let Ok(Some((node, result))) = timeout(limit, restarts.next()).await {
         let Err(error) = result else { continue };
-        let StartFailure(last_message) =
-            error.downcast().map_err(|error| NemesisError::new(format!("restarting node {node}"), error))?;
+        let StartFailure(last_message) = error
+            .downcast()
+            .map_err(|error| NemesisError::new(format!("restarting node {node}"), error))?;
         run.active_faults().set_failed(node);
         failures.push(format!("server {node} {NOT_STARTED}: {last_message}"));
         limit = TIMEOUT;
@@ -213,8 +237,9 @@ async fn repair_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     let mut failures = Vec::new();
     for node in ended {
         let Err(error) = within(REPLACE_TIMEOUT, run.running.repair(node)).await else { continue };
-        let StartFailure(last_message) =
-            error.downcast().map_err(|error| NemesisError::new(format!("repairing node {node}"), error))?;
+        let StartFailure(last_message) = error
+            .downcast()
+            .map_err(|error| NemesisError::new(format!("repairing node {node}"), error))?;
         run.active_faults().set_failed(node);
         failures.push(format!("server {node} {NOT_REPAIRED}: {last_message}"));
     }
@@ -245,7 +270,9 @@ async fn on_each<T, F: Future<Output = anyhow::Result<T>>>(
     let mut results = Vec::new();
     for node in nodes {
         let result = within(limit, call(*node)).await;
-        results.push(result.map_err(|error| NemesisError::new(format!("{doing} node {node}"), error))?);
+        results.push(
+            result.map_err(|error| NemesisError::new(format!("{doing} node {node}"), error))?,
+        );
     }
     Ok(results)
 }
@@ -261,6 +288,9 @@ async fn on_all<F: Future<Output = anyhow::Result<()>>>(
     installed("")
 }
 
-async fn within<T>(limit: Duration, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     timeout(limit, call).await.unwrap_or_else(|_| Err(anyhow::anyhow!("not done within {limit:?}")))
 }

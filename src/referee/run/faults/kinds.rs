@@ -68,7 +68,13 @@ impl FaultKind {
     }
 
     /// Returns the steps of a fault between two times; `turn` counts the earlier ones of its kind.
-    pub(super) fn steps(self, turn: usize, from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
+    pub(super) fn steps(
+        self,
+        turn: usize,
+        from: u64,
+        until: u64,
+        rng: &mut Xoshiro256PlusPlus,
+    ) -> Vec<FaultStep> {
         match self.spec().steps {
             FaultSteps::One(target) => vec![(target, from, Some(until))],
             FaultSteps::Alternate(targets) => vec![(targets[turn % 2], from, Some(until))],
@@ -78,7 +84,9 @@ impl FaultKind {
 
     /// Returns the names of all actions that faults of this kind consist of.
     pub fn actions(self) -> Vec<ActionName> {
-        self.sample_steps().map(|(target, ..)| target.choose(0, &[1, 2, 3, 4, 5], 1).name()).collect()
+        self.sample_steps()
+            .map(|(target, ..)| target.choose(0, &[1, 2, 3, 4, 5], 1).name())
+            .collect()
     }
 
     /// Returns whether a step of this kind never ends, so that the fault must be the last of a run.
@@ -101,7 +109,10 @@ impl fmt::Display for FaultKind {
 /// An invalid value of `--faults`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseFaultsError {
-    #[error("{0:?} is no fault; there are {known}, and none", known = FaultKind::ALL.map(FaultKind::as_str).join(", "))]
+    #[error(
+        "{0:?} is no fault; there are {known}, and none",
+        known = FaultKind::ALL.map(FaultKind::as_str).join(", ")
+    )]
     UnknownKind(String),
     #[error("{0} is given twice")]
     Duplicate(FaultKind),
@@ -198,7 +209,12 @@ mod tests {
     #[test]
     fn an_unknown_kind_is_refused_with_a_list_of_the_known_ones() {
         let error = "halves,flip".parse::<FaultKinds>().unwrap_err().to_string();
-        assert!(error.starts_with("\"flip\" is no fault; there are halves, isolate-leader, ring, bridge, "), "{error}");
+        assert!(
+            error.starts_with(
+                "\"flip\" is no fault; there are halves, isolate-leader, ring, bridge, "
+            ),
+            "{error}"
+        );
         assert!(error.contains(", chaos, core-only, ") && error.ends_with(", and none"), "{error}");
         assert!("halves,halves".parse::<FaultKinds>().is_err());
         assert!("".parse::<FaultKinds>().is_err());

@@ -12,8 +12,10 @@ const DELAY_MS: u32 = 60;
 /// Few, because every lost answer to a write leaves a call open to the end of the history.
 const LOST_ANSWERS_PERCENT: u8 = 10;
 
-pub(super) const LOSE: Target = BySeed(|nodes| Lose { links: nodes.links(|_| true), percent: LOSS_PERCENT }.into());
-pub(super) const LOSS: FaultSpec = FaultSpec::new("loss", "with links that lose messages", One(LOSE));
+pub(super) const LOSE: Target =
+    BySeed(|nodes| Lose { links: nodes.links(|_| true), percent: LOSS_PERCENT }.into());
+pub(super) const LOSS: FaultSpec =
+    FaultSpec::new("loss", "with links that lose messages", One(LOSE));
 
 pub(super) const DELAY: FaultSpec = FaultSpec::new(
     "delay",
@@ -25,5 +27,7 @@ pub(super) const DELAY: FaultSpec = FaultSpec::new(
 pub(super) const DROP_RESPONSE: FaultSpec = FaultSpec::new(
     "drop-response",
     "with answers lost",
-    One(BySeed(|nodes| DropAnswers { nodes: nodes.all.clone(), percent: LOST_ANSWERS_PERCENT }.into())),
+    One(BySeed(|nodes| {
+        DropAnswers { nodes: nodes.all.clone(), percent: LOST_ANSWERS_PERCENT }.into()
+    })),
 );

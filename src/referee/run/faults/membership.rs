@@ -13,7 +13,11 @@ pub(super) const MEMBERSHIP: FaultSpec = FaultSpec {
 };
 
 const REPLACE_LEADER: Target = ByLeader(|_, leader, _| Replace { nodes: vec![leader] }.into());
-pub(super) const REPLACE_FOLLOWER: Target = ByLeader(|_, _, others| Replace { nodes: vec![others[0]] }.into());
+pub(super) const REPLACE_FOLLOWER: Target =
+    ByLeader(|_, _, others| Replace { nodes: vec![others[0]] }.into());
 
-pub(super) const TRANSFER: FaultSpec =
-    FaultSpec::new("transfer", "the leader changed", One(ByLeader(|_, _, others| Transfer { to: others[0] }.into())));
+pub(super) const TRANSFER: FaultSpec = FaultSpec::new(
+    "transfer",
+    "the leader changed",
+    One(ByLeader(|_, _, others| Transfer { to: others[0] }.into())),
+);

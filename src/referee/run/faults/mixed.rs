@@ -13,8 +13,10 @@ use super::target::Target;
 use super::target::Target::BySeed;
 
 /// Loss, a kill, a partition, a pause and a replaced member, each overlapping others.
-pub(super) const CHAOS: FaultSpec =
-    FaultSpec { least_ms: 6_000, ..FaultSpec::new("chaos", "with several faults at once", Several(chaos)) };
+pub(super) const CHAOS: FaultSpec = FaultSpec {
+    least_ms: 6_000,
+    ..FaultSpec::new("chaos", "with several faults at once", Several(chaos))
+};
 
 /// Everything breaks, and only a majority is repaired.
 pub(super) const CORE_ONLY: FaultSpec = FaultSpec {
@@ -27,7 +29,8 @@ const PAUSE_ANOTHER: Target = BySeed(|nodes| Pause { nodes: vec![nodes.shuffled[
 
 fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     // Each time varies by a tenth of the whole.
-    let mut after = |percent: u64| from + (until - from) * (percent + rng.random_range(0..10)) / 100;
+    let mut after =
+        |percent: u64| from + (until - from) * (percent + rng.random_range(0..10)) / 100;
     vec![
         (LOSE, after(0), Some(after(40))),
         (KILL_ONE, after(5), Some(after(40))),

@@ -44,9 +44,18 @@ pub async fn carry_out(
     for steps in groups.into_values() {
         // Each change of leader makes a simple Raft begin the repair of its followers anew. Without
         // a break it would never serve again. The first fault of each kind is always injected.
-        let is_repeated = plan.faults.iter().any(|other| other.kind == steps[0].kind && other.group < steps[0].group);
+        let is_repeated = plan
+            .faults
+            .iter()
+            .any(|other| other.kind == steps[0].kind && other.group < steps[0].group);
         let spares_backlog = abilities.registers && is_repeated;
-        tasks.spawn(carry_out_steps(run.clone(), steps, abilities.leader, spares_backlog, phases.clone()));
+        tasks.spawn(carry_out_steps(
+            run.clone(),
+            steps,
+            abilities.leader,
+            spares_backlog,
+            phases.clone(),
+        ));
     }
     drop(phases);
     let mut faults = Vec::new();
@@ -82,14 +91,20 @@ async fn carry_out_steps(
     }
     if spares_backlog && run.throttle().has_backlog(run.now()) {
         for fault in &steps {
-            Injection { run: &run, fault, leader }.skip("the cluster had not recovered from earlier faults");
+            Injection { run: &run, fault, leader }
+                .skip("the cluster had not recovered from earlier faults");
         }
         return Ok(steps);
     }
     // The schedule keeps the planned nodes, because other systems repeat it.
     let mut injected = steps.clone();
-    injected.iter_mut().for_each(|step| step.action.move_to_servers(|node| run.running.server_of(node)));
-    try_join_all(injected.iter().map(|fault| Injection { run: &run, fault, leader }.carry_out(&phases))).await?;
+    injected
+        .iter_mut()
+        .for_each(|step| step.action.move_to_servers(|node| run.running.server_of(node)));
+    try_join_all(
+        injected.iter().map(|fault| Injection { run: &run, fault, leader }.carry_out(&phases)),
+    )
+    .await?;
     Ok(steps)
 }
 
@@ -156,7 +171,9 @@ impl Injection<'_> {
             // A short fault is probed for as long as it lasts.
             match probes::probe(run, fault.action.cut(), until).await {
                 Ok(ProbedCut::Held) => {}
-                Ok(ProbedCut::Leaked) => self.record(true, state, "the links let probes through at first"),
+                Ok(ProbedCut::Leaked) => {
+                    self.record(true, state, "the links let probes through at first")
+                }
                 Err(difference) => self.record(true, FaultState::Indeterminate, &difference),
             }
         }
@@ -198,7 +215,9 @@ async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, Strin
     let result = execute::end(run, fault).await?;
     run.active_faults().end(fault.id);
     // Nodes that were stopped have forgotten or missed the faults of their links.
-    if fault.action.name().effect() >= NodeEffect::Pauses && run.running.cannot(ActionName::Cut).is_none() {
+    if fault.action.name().effect() >= NodeEffect::Pauses
+        && run.running.cannot(ActionName::Cut).is_none()
+    {
         set_links(run, "setting the links of nodes that came back").await?;
     }
     Ok(result)
@@ -210,7 +229,8 @@ async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, Strin
 /// what has failed, and a second one would start some of them twice.
 pub async fn end_all(run: &Arc<RunContext>) -> Result<(), NemesisError> {
     let active = run.active_faults().all();
-    let has_to_end = |fault: &Fault| fault.until_ms.is_some() && fault.action.name().effect() < NodeEffect::Ends;
+    let has_to_end =
+        |fault: &Fault| fault.until_ms.is_some() && fault.action.name().effect() < NodeEffect::Ends;
     for fault in active.into_iter().filter(has_to_end) {
         undo(run, &fault).await?;
     }
@@ -227,7 +247,9 @@ async fn wait_until_up(run: &RunContext, fault: &Fault) -> Result<(), String> {
         }
         match fault.action.nodes().into_iter().find(|node| !run.active_faults().is_up(*node)) {
             None => return Ok(()),
-            Some(node) if Instant::now() >= end => return Err(format!("server {node} was stopped already")),
+            Some(node) if Instant::now() >= end => {
+                return Err(format!("server {node} was stopped already"));
+            }
             Some(_) => sleep(Duration::from_millis(20)).await,
         }
     }

@@ -22,8 +22,11 @@ pub(super) const HALVES: FaultSpec = FaultSpec::new(
     ]),
 );
 
-pub(super) const ISOLATE_LEADER: FaultSpec =
-    FaultSpec::new("isolate-leader", "the leader cut off", One(ByLeader(|nodes, leader, _| nodes.separate(&[leader]))));
+pub(super) const ISOLATE_LEADER: FaultSpec = FaultSpec::new(
+    "isolate-leader",
+    "the leader cut off",
+    One(ByLeader(|nodes, leader, _| nodes.separate(&[leader]))),
+);
 
 /// Every node reaches a majority, and no two nodes reach the same one.
 pub(super) const RING: FaultSpec = FaultSpec {
@@ -49,7 +52,9 @@ pub(super) const BRIDGE: FaultSpec =
 fn bridge(nodes: &Candidates) -> FaultAction {
     let bridge = nodes.shuffled[0];
     let side = &nodes.shuffled[1..=nodes.shuffled.len() / 2];
-    nodes.cut(|(from, to)| from != bridge && to != bridge && side.contains(&from) != side.contains(&to))
+    nodes.cut(|(from, to)| {
+        from != bridge && to != bridge && side.contains(&from) != side.contains(&to)
+    })
 }
 
 /// The leader hears the others and they do not hear the leader, or the other way round.
@@ -63,11 +68,14 @@ pub(super) const ONEWAY: FaultSpec = FaultSpec::new(
 );
 
 /// Two sides, regardless of where the leader is.
-pub(super) const TWO_SIDES: Target = BySeed(|nodes| nodes.separate(&nodes.shuffled[..nodes.minority]));
+pub(super) const TWO_SIDES: Target =
+    BySeed(|nodes| nodes.separate(&nodes.shuffled[..nodes.minority]));
 
 /// Two sides, cut and healed again and again.
-pub(super) const FLAP: FaultSpec =
-    FaultSpec { least_ms: 4_000, ..FaultSpec::new("flap", "with a cut that comes and goes", Several(flap)) };
+pub(super) const FLAP: FaultSpec = FaultSpec {
+    least_ms: 4_000,
+    ..FaultSpec::new("flap", "with a cut that comes and goes", Several(flap))
+};
 
 fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let mut steps = Vec::new();

@@ -30,9 +30,15 @@ pub struct FaultPlan {
 pub enum PlanError {
     #[error("a run lasts at least {seconds_min} s")]
     TooShort { seconds_min: u64 },
-    #[error("{faults} faults ({kinds}) take at least {seconds_min} s per system; {seconds} s do not suffice")]
+    #[error(
+        "{faults} faults ({kinds}) take at least {seconds_min} s per system; {seconds} s do not \
+         suffice"
+    )]
     TooShortForFaults { kinds: FaultKinds, faults: usize, seconds: u64, seconds_min: u64 },
-    #[error("--faults stress takes at least {seconds_min} s per system. Allow more time, or use --faults halves")]
+    #[error(
+        "--faults stress takes at least {seconds_min} s per system. Allow more time, or use \
+         --faults halves"
+    )]
     TooShortForStress { seconds_min: u64 },
     #[error("faults need at least {nodes_min} nodes ({kind}), or no majority is ever left")]
     TooFewNodes { kind: FaultKind, nodes_min: usize },
@@ -42,14 +48,21 @@ pub enum PlanError {
 
 impl FaultPlan {
     /// Distributes the faults over a run. The same arguments give the same plan.
-    pub fn new(kinds: &FaultKinds, seconds: u64, nodes: usize, seed: u64) -> Result<Self, PlanError> {
+    pub fn new(
+        kinds: &FaultKinds,
+        seconds: u64,
+        nodes: usize,
+        seed: u64,
+    ) -> Result<Self, PlanError> {
         Self::with_long_faults(kinds, seconds, nodes, seed, 0)
     }
 
     /// Returns the seconds of the shortest run in which each fault can take this long.
     pub fn seconds_for(kinds: &FaultKinds, fault_ms: u64) -> u64 {
         let count = least_count(kinds).max(1);
-        (SECONDS_MIN..).find(|seconds| Timing::of(*seconds, count).fault_ms >= fault_ms).unwrap_or(SECONDS_MIN)
+        (SECONDS_MIN..)
+            .find(|seconds| Timing::of(*seconds, count).fault_ms >= fault_ms)
+            .unwrap_or(SECONDS_MIN)
     }
 
     /// Does the same as [`new`](Self::new), but adds faults only while each takes `fault_ms`.
@@ -74,9 +87,16 @@ impl FaultPlan {
         let least_ms = kinds.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default();
         if Timing::of(seconds, least).fault_ms < least_ms {
             let seconds_min = Self::seconds_for(kinds, least_ms);
-            return Err(PlanError::TooShortForFaults { kinds: kinds.clone(), faults: least, seconds, seconds_min });
+            return Err(PlanError::TooShortForFaults {
+                kinds: kinds.clone(),
+                faults: least,
+                seconds,
+                seconds_min,
+            });
         }
-        let fits = |n: &usize| *n == least || Timing::of(seconds, *n).fault_ms >= fault_ms.max(least_ms * SPARE_TIME);
+        let fits = |n: &usize| {
+            *n == least || Timing::of(seconds, *n).fault_ms >= fault_ms.max(least_ms * SPARE_TIME)
+        };
         let count = (least..).take_while(fits).last().unwrap_or(least);
         Ok(plan(faults(kinds, Timing::of(seconds, count), count, nodes, seed)))
     }
@@ -108,18 +128,24 @@ fn least_count(kinds: &FaultKinds) -> usize {
 /// Lets the kinds take turns.
 fn faults(kinds: &FaultKinds, timing: Timing, count: usize, nodes: usize, seed: u64) -> Vec<Fault> {
     let nodes = (1..=nodes as NodeId).collect::<Vec<_>>();
-    let (last, turning): (Vec<FaultKind>, Vec<_>) = kinds.0.iter().partition(|kind| kind.outlasts_run());
+    let (last, turning): (Vec<FaultKind>, Vec<_>) =
+        kinds.0.iter().partition(|kind| kind.outlasts_run());
     // The second round begins with `halves`, which must come twice.
     let mut again = turning.clone();
     again.sort_by_key(|kind| *kind != FaultKind::Halves);
-    let turns = turning.into_iter().chain(again.into_iter().cycle().take(count)).take(count - last.len()).chain(last);
+    let turns = turning
+        .into_iter()
+        .chain(again.into_iter().cycle().take(count))
+        .take(count - last.len())
+        .chain(last);
     let mut faults = Vec::new();
     let mut earlier = BTreeMap::<FaultKind, usize>::new();
     for (place, kind) in turns.enumerate() {
         let from = timing.calm_ms + place as u64 * (timing.fault_ms + timing.gap_ms);
         let turn = earlier.entry(kind).or_default();
         let group = faults.len() as u64 + 1;
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ group.wrapping_mul(0x2545_f491_4f6c_dd1d));
+        let mut rng =
+            Xoshiro256PlusPlus::seed_from_u64(seed ^ group.wrapping_mul(0x2545_f491_4f6c_dd1d));
         let steps = kind.steps(*turn, from, from + timing.fault_ms, &mut rng);
         // All steps of a fault choose the same nodes.
         let choice = rng.random();
@@ -169,7 +195,8 @@ mod tests {
     #[test]
     fn the_default_run_has_two_cuts_between_quiet_periods() {
         let plan = plan("halves", 20, 5, 7).unwrap();
-        let times = plan.faults.iter().map(|fault| (fault.at_ms, fault.until_ms)).collect::<Vec<_>>();
+        let times =
+            plan.faults.iter().map(|fault| (fault.at_ms, fault.until_ms)).collect::<Vec<_>>();
         assert_eq!(times, [(2_500, Some(7_000)), (10_000, Some(14_500))]);
     }
 
@@ -187,17 +214,27 @@ mod tests {
         for seconds in SECONDS_MIN..200 {
             let plan = plan("halves", seconds, 5, 1).unwrap();
             assert!(plan.faults.len() >= 2);
-            assert!(plan.faults.last().unwrap().until_ms.unwrap() + 1_500 < plan.length_ms, "{seconds}: {plan:?}");
+            assert!(
+                plan.faults.last().unwrap().until_ms.unwrap() + 1_500 < plan.length_ms,
+                "{seconds}: {plan:?}"
+            );
         }
     }
 
     #[test]
     fn every_kind_fits_into_a_run_of_less_than_a_minute() {
         for kind in FaultKind::ALL {
-            let plan = (SECONDS_MIN..60).find_map(|seconds| plan(kind.as_str(), seconds, 5, 3).ok()).unwrap();
+            let plan = (SECONDS_MIN..60)
+                .find_map(|seconds| plan(kind.as_str(), seconds, 5, 3).ok())
+                .unwrap();
             for (place, fault) in plan.faults.iter().enumerate() {
                 assert_eq!((fault.id, fault.kind), (place as u64 + 1, kind));
-                assert!(fault.until_ms.is_none_or(|until| fault.at_ms < until && until < plan.length_ms), "{plan:?}");
+                assert!(
+                    fault
+                        .until_ms
+                        .is_none_or(|until| fault.at_ms < until && until < plan.length_ms),
+                    "{plan:?}"
+                );
             }
         }
     }
@@ -208,26 +245,36 @@ mod tests {
         let cuts = plan.faults.iter().filter(|fault| fault.group == 1).collect::<Vec<_>>();
         assert!(cuts.len() >= 2, "{cuts:?}");
         assert!(cuts.iter().all(|cut| cut.until_ms.unwrap() - cut.at_ms >= FLAP_MS.start));
-        assert!(cuts.windows(2).all(|pair| pair[0].until_ms.unwrap() + FLAP_MS.start <= pair[1].at_ms));
+        assert!(
+            cuts.windows(2).all(|pair| pair[0].until_ms.unwrap() + FLAP_MS.start <= pair[1].at_ms)
+        );
     }
 
     #[test]
     fn chaos_has_several_faults_in_force_at_once() {
         for seed in 0..50 {
             let plan = plan("chaos", 30, 5, seed).unwrap();
-            let during = |at: u64| plan.faults.iter().filter(|f| f.at_ms <= at && at < f.until_ms.unwrap()).count();
+            let during = |at: u64| {
+                plan.faults.iter().filter(|f| f.at_ms <= at && at < f.until_ms.unwrap()).count()
+            };
             assert!((0..30_000).step_by(50).map(during).max() >= Some(3), "{plan:?}");
-            assert!(plan.faults.iter().all(|fault| fault.at_ms < fault.until_ms.unwrap()), "{plan:?}");
+            assert!(
+                plan.faults.iter().all(|fault| fault.at_ms < fault.until_ms.unwrap()),
+                "{plan:?}"
+            );
         }
     }
 
     #[test]
     fn core_only_comes_last_and_leaves_faults_that_never_end() {
         let plan = plan("core-only,halves", 40, 5, 1).unwrap();
-        let lasting = plan.faults.iter().filter(|fault| fault.until_ms.is_none()).collect::<Vec<_>>();
+        let lasting =
+            plan.faults.iter().filter(|fault| fault.until_ms.is_none()).collect::<Vec<_>>();
         assert_eq!(lasting.len(), 2);
         let last_end = plan.faults.iter().filter_map(|fault| fault.until_ms).max().unwrap();
-        assert!(lasting.iter().all(|fault| fault.kind == FaultKind::CoreOnly && fault.at_ms < last_end));
+        assert!(
+            lasting.iter().all(|fault| fault.kind == FaultKind::CoreOnly && fault.at_ms < last_end)
+        );
         assert!(plan.faults.iter().all(|fault| fault.at_ms <= lasting[0].at_ms));
     }
 
@@ -237,7 +284,12 @@ mod tests {
         assert!(error.contains("take at least 24 s per system; 12 s do not suffice"), "{error}");
         assert!(plan("halves", 7, 5, 1).unwrap_err().to_string().contains("at least 8 s"));
         assert!(plan("halves", 20, 2, 1).unwrap_err().to_string().contains("at least 3 nodes"));
-        assert!(plan("kill,ring", 40, 3, 1).unwrap_err().to_string().contains("at least 4 nodes (ring)"));
+        assert!(
+            plan("kill,ring", 40, 3, 1)
+                .unwrap_err()
+                .to_string()
+                .contains("at least 4 nodes (ring)")
+        );
         assert!(plan("none", 20, 1, 1).unwrap().faults.is_empty());
     }
 }

@@ -29,16 +29,24 @@ pub enum ProbedCut {
 
 /// Tries all links until they are as they should be, but hardly longer than `until`. `cut` has the
 /// links that were just cut. The error lists the differences that are left.
-pub async fn probe(run: &Arc<RunContext>, cut: &[DirectedLink], until: Option<Instant>) -> Result<ProbedCut, String> {
+pub async fn probe(
+    run: &Arc<RunContext>,
+    cut: &[DirectedLink],
+    until: Option<Instant>,
+) -> Result<ProbedCut, String> {
     let mut probed = ProbedCut::Held;
     let latest = Instant::now() + CHANGE_TIMEOUT;
     let end = until.map_or(latest, |until| until.min(latest));
     loop {
         let active = run.active_faults().clone();
-        let try_links =
-            |run: Arc<RunContext>, node| async move { run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await };
+        let try_links = |run: Arc<RunContext>, node| async move {
+            run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await
+        };
         let answers = at_all(run, try_links).await;
-        if answers.iter().any(|(node, reach)| reach.as_ref().is_ok_and(|reach| crosses(cut, *node, reach))) {
+        if answers
+            .iter()
+            .any(|(node, reach)| reach.as_ref().is_ok_and(|reach| crosses(cut, *node, reach)))
+        {
             probed = ProbedCut::Leaked;
         }
         if *run.active_faults() != active {
@@ -68,7 +76,8 @@ pub async fn probe(run: &Arc<RunContext>, cut: &[DirectedLink], until: Option<In
 
 /// Returns whether a node's probe got through one of these links.
 fn crosses(cut: &[DirectedLink], node: NodeId, reach: &Reach) -> bool {
-    let mut heard_by = reach.fully.iter().chain(&reach.partly).chain(reach.heard_by.iter().flatten());
+    let mut heard_by =
+        reach.fully.iter().chain(&reach.partly).chain(reach.heard_by.iter().flatten());
     heard_by.any(|peer| cut.contains(&(node, *peer)))
 }
 
@@ -76,12 +85,15 @@ fn crosses(cut: &[DirectedLink], node: NodeId, reach: &Reach) -> bool {
 fn difference(active: &ActiveFaults, node: NodeId, reach: &Reach) -> Option<String> {
     // Nodes that are stopped, and links that are only bad, may or may not pass a probe.
     let counts = |peer: &NodeId| active.is_up(*peer) && active.is_cut_or_whole(node, *peer);
-    let counted = |peers: &BTreeSet<NodeId>| peers.iter().copied().filter(counts).collect::<BTreeSet<_>>();
+    let counted =
+        |peers: &BTreeSet<NodeId>| peers.iter().copied().filter(counts).collect::<BTreeSet<_>>();
     let fully = counted(&reach.fully);
     let partly = counted(&reach.partly);
     let wanted = counted(&active.reach(node));
     if !partly.is_empty() || fully != wanted {
-        return Some(format!("node {node} reaches {fully:?} fully and {partly:?} in part, not {wanted:?}"));
+        return Some(format!(
+            "node {node} reaches {fully:?} fully and {partly:?} in part, not {wanted:?}"
+        ));
     }
     let heard_by = counted(reach.heard_by.as_ref()?);
     let wanted = counted(&active.heard_by(node));

@@ -86,7 +86,8 @@ pub enum ScheduleError {
 impl Schedule {
     /// Reads the content of a `schedule.json`. The error says in one line what is wrong.
     pub fn read(text: &str) -> Result<Self, ScheduleError> {
-        let value: serde_json::Value = serde_json::from_str(text).map_err(ScheduleError::NotJson)?;
+        let value: serde_json::Value =
+            serde_json::from_str(text).map_err(ScheduleError::NotJson)?;
         match value["format"].as_u64() {
             Some(format) if format == u64::from(FORMAT) => {}
             Some(format) => return Err(ScheduleError::UnsupportedFormat(format)),
@@ -106,7 +107,9 @@ impl Schedule {
         }
         let mut ids = BTreeSet::new();
         for fault in &self.faults {
-            let wrong = |what: &str| Err(ScheduleError::InvalidFault { id: fault.id, why: what.to_owned() });
+            let wrong = |what: &str| {
+                Err(ScheduleError::InvalidFault { id: fault.id, why: what.to_owned() })
+            };
             if !ids.insert(fault.id) {
                 return wrong("the id is there twice");
             }
@@ -115,16 +118,21 @@ impl Schedule {
             if let Some(node) = named.find(|node| !self.nodes.contains(node)) {
                 return wrong(&format!("there is no node {node}"));
             }
-            if fault.until_ms.is_some_and(|until| until < fault.at_ms) || fault.at_ms > self.length_ms {
+            if fault.until_ms.is_some_and(|until| until < fault.at_ms)
+                || fault.at_ms > self.length_ms
+            {
                 return wrong("it ends before it begins, or begins after the run");
             }
             match fault.action {
-                FaultAction::Lose(Lose { percent, .. }) | FaultAction::DropAnswers(DropAnswers { percent, .. })
+                FaultAction::Lose(Lose { percent, .. })
+                | FaultAction::DropAnswers(DropAnswers { percent, .. })
                     if percent > PERCENT_MAX =>
                 {
                     return wrong("percent is at most 100");
                 }
-                FaultAction::Delay(Delay { ms, .. }) if ms > DELAY_MS_MAX => return wrong("ms is at most 10000"),
+                FaultAction::Delay(Delay { ms, .. }) if ms > DELAY_MS_MAX => {
+                    return wrong("ms is at most 10000");
+                }
                 _ => {}
             }
         }
@@ -196,7 +204,9 @@ mod tests {
             (fault.action.nodes().contains(&fault.leader), outgoing, incoming)
         };
         for leader in NODES {
-            for (first, second) in with_every_kind(3).faults.iter().zip(with_every_kind(leader).faults) {
+            for (first, second) in
+                with_every_kind(3).faults.iter().zip(with_every_kind(leader).faults)
+            {
                 assert_eq!((second.leader, meets(&second)), (leader, meets(first)), "{first:?}");
                 assert_eq!(first.aimed_at(leader, NODES.len()), second);
                 assert_eq!(second.action.stops(leader), first.action.stops(3));
@@ -216,10 +226,16 @@ mod tests {
         let cases = [
             ("{", "not JSON"),
             ("{}", "has no format"),
-            (&good.replace("\"format\":3", "\"format\":1"), "its format is 1; this version reads 3"),
+            (
+                &good.replace("\"format\":3", "\"format\":1"),
+                "its format is 1; this version reads 3",
+            ),
             (&json(&with_six_nodes), "there is no node 6"),
             (&json(&backwards), "ends before it begins"),
-            (&good.replace("\"nodes\":[1,2,3,4,5],\"length", "\"nodes\":[1,3],\"length"), "not 1, 2, …"),
+            (
+                &good.replace("\"nodes\":[1,2,3,4,5],\"length", "\"nodes\":[1,3],\"length"),
+                "not 1, 2, …",
+            ),
         ];
         for (text, expected) in cases {
             let error = Schedule::read(text).unwrap_err().to_string();

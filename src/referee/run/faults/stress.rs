@@ -34,7 +34,8 @@ const LEADER_PARTITIONS: usize = 5;
 /// Partitions in a row in which several nodes reach a majority, so that candidates compete.
 const OVERLAPPING_PARTITIONS: usize = 3;
 /// The longest time that a round takes.
-const ROUND_MS_MAX: u64 = (LEADER_PARTITIONS + OVERLAPPING_PARTITIONS) as u64 * STEP_MS.end + 2 * CALM_MS + KILLED_MS;
+const ROUND_MS_MAX: u64 =
+    (LEADER_PARTITIONS + OVERLAPPING_PARTITIONS) as u64 * STEP_MS.end + 2 * CALM_MS + KILLED_MS;
 /// The message delay of each round. Short delays let more requests through, and long ones widen
 /// the races.
 const DELAYS_MS: [u32; 3] = [20, 100, 50];
@@ -114,9 +115,13 @@ impl StressPlanner<'_> {
         }
 
         let has_ring = self.nodes.all.len() >= FaultKind::Ring.spec().least_nodes;
-        self.add_short_steps(if has_ring { FaultKind::Ring } else { FaultKind::Bridge }, OVERLAPPING_PARTITIONS);
+        self.add_short_steps(
+            if has_ring { FaultKind::Ring } else { FaultKind::Bridge },
+            OVERLAPPING_PARTITIONS,
+        );
 
-        let delay = Delay { links: self.nodes.links(|_| true), ms: DELAYS_MS[round % DELAYS_MS.len()] };
+        let delay =
+            Delay { links: self.nodes.links(|_| true), ms: DELAYS_MS[round % DELAYS_MS.len()] };
         self.add(FaultKind::Delay, delay.into(), began_ms..self.now_ms.min(self.end_ms));
     }
 
@@ -146,7 +151,15 @@ impl StressPlanner<'_> {
             // Each fault is a group of its own, so that the leader is looked up again for it.
             let id = self.faults.len() as u64 + 1;
             let until_ms = Some(times.end);
-            self.faults.push(Fault { id, group: id, kind, at_ms: times.start, until_ms, leader: LEADER, action });
+            self.faults.push(Fault {
+                id,
+                group: id,
+                kind,
+                at_ms: times.start,
+                until_ms,
+                leader: LEADER,
+                action,
+            });
         }
     }
 }
@@ -160,23 +173,40 @@ mod tests {
         for nodes in 3..=7 {
             let plan = FaultPlan::stress(None, nodes, nodes as u64, 12_000, &|_| true).unwrap();
             let deposes = |fault: &&Fault| {
-                let lost_peers = fault.action.cut().iter().filter(|(from, _)| *from == fault.leader).count();
+                let lost_peers =
+                    fault.action.cut().iter().filter(|(from, _)| *from == fault.leader).count();
                 (nodes - lost_peers) * 2 <= nodes
             };
-            let lengths = plan.faults.iter().filter(deposes).map(|fault| fault.until_ms.unwrap() - fault.at_ms);
+            let lengths = plan
+                .faults
+                .iter()
+                .filter(deposes)
+                .map(|fault| fault.until_ms.unwrap() - fault.at_ms);
             let lengths: Vec<u64> = lengths.collect();
             assert_eq!(lengths[0], 12_000);
-            assert!(lengths.len() > 20 && lengths[1..].iter().all(|ms| STEP_MS.contains(ms)), "{lengths:?}");
-            assert!(plan.faults[1..].iter().all(|fault| fault.at_ms > plan.faults[0].until_ms.unwrap()));
-            assert!(plan.faults.iter().all(|fault| fault.until_ms.unwrap() + REST_MS <= plan.length_ms));
+            assert!(
+                lengths.len() > 20 && lengths[1..].iter().all(|ms| STEP_MS.contains(ms)),
+                "{lengths:?}"
+            );
+            assert!(
+                plan.faults[1..].iter().all(|fault| fault.at_ms > plan.faults[0].until_ms.unwrap())
+            );
+            assert!(
+                plan.faults.iter().all(|fault| fault.until_ms.unwrap() + REST_MS <= plan.length_ms)
+            );
         }
     }
 
     #[test]
     fn only_nodes_that_can_restart_are_killed() {
         for can_restart in [true, false] {
-            let plan = FaultPlan::stress(None, 5, 1, 0, &|kind| can_restart || kind != FaultKind::KillAll).unwrap();
-            assert_eq!(plan.faults.iter().any(|fault| fault.kind == FaultKind::KillAll), can_restart);
+            let plan =
+                FaultPlan::stress(None, 5, 1, 0, &|kind| can_restart || kind != FaultKind::KillAll)
+                    .unwrap();
+            assert_eq!(
+                plan.faults.iter().any(|fault| fault.kind == FaultKind::KillAll),
+                can_restart
+            );
         }
     }
 

@@ -77,7 +77,14 @@ mod tests {
     use super::*;
 
     /// Begins one step of a fault in a cluster of that size.
-    fn begin(kind: FaultKind, turn: usize, step: usize, nodes: u64, leader: NodeId, seed: u64) -> ActiveFaults {
+    fn begin(
+        kind: FaultKind,
+        turn: usize,
+        step: usize,
+        nodes: u64,
+        leader: NodeId,
+        seed: u64,
+    ) -> ActiveFaults {
         let nodes = (1..=nodes).collect::<Vec<_>>();
         let steps = kind.steps(turn, 0, 10_000, &mut Xoshiro256PlusPlus::seed_from_u64(seed));
         let action = steps[step].0.choose(seed, &nodes, leader);
@@ -98,7 +105,8 @@ mod tests {
     #[test]
     fn halves_have_the_leader_once_in_the_minority_and_once_in_the_majority() {
         for leader in 1..=5 {
-            let [first, second] = [0, 1].map(|turn| minority(&begin(FaultKind::Halves, turn, 0, 5, leader, 7)));
+            let [first, second] =
+                [0, 1].map(|turn| minority(&begin(FaultKind::Halves, turn, 0, 5, leader, 7)));
             assert_eq!([first.len(), second.len()], [2, 2]);
             assert!(first.contains(&leader) && !second.contains(&leader));
         }
@@ -111,7 +119,10 @@ mod tests {
             let majorities = active.nodes().iter().map(|node| {
                 let mut seen = active.reach(*node);
                 seen.insert(*node);
-                assert!(seen.len() * 2 > nodes as usize && seen.len() < nodes as usize, "{nodes}: {seen:?}");
+                assert!(
+                    seen.len() * 2 > nodes as usize && seen.len() < nodes as usize,
+                    "{nodes}: {seen:?}"
+                );
                 seen
             });
             assert_eq!(majorities.collect::<BTreeSet<_>>().len(), nodes as usize);
@@ -122,7 +133,8 @@ mod tests {
     fn over_a_bridge_one_node_sees_both_sides_and_they_do_not_see_each_other() {
         for nodes in [3, 5, 6] {
             let active = begin(FaultKind::Bridge, 0, 0, nodes, 1, 3);
-            let mut reach = active.nodes().iter().map(|node| active.reach(*node).len() + 1).collect::<Vec<_>>();
+            let mut reach =
+                active.nodes().iter().map(|node| active.reach(*node).len() + 1).collect::<Vec<_>>();
             reach.sort_unstable();
             assert_eq!(reach.pop(), Some(nodes as usize));
             assert!(reach.iter().all(|reached| *reached <= nodes as usize / 2 + 1), "{reach:?}");
@@ -151,7 +163,10 @@ mod tests {
             for seed in 0..20 {
                 let cut = begin(FaultKind::CoreOnly, 0, 1, nodes, 1, seed);
                 let core = nodes as usize - (nodes as usize - 1) / 2;
-                assert_eq!(cut.nodes().iter().filter(|node| cut.reach(**node).len() + 1 == core).count(), core);
+                assert_eq!(
+                    cut.nodes().iter().filter(|node| cut.reach(**node).len() + 1 == core).count(),
+                    core
+                );
                 let killed = stopped(&begin(FaultKind::CoreOnly, 0, 2, nodes, 1, seed));
                 assert!(cut.reach(killed[0]).is_empty());
             }
@@ -160,7 +175,8 @@ mod tests {
 
     #[test]
     fn chaos_kills_one_node_and_pauses_another() {
-        let [killed, paused] = [1, 3].map(|step| stopped(&begin(FaultKind::Chaos, 0, step, 5, 1, 9)));
+        let [killed, paused] =
+            [1, 3].map(|step| stopped(&begin(FaultKind::Chaos, 0, step, 5, 1, 9)));
         assert_ne!(killed, paused);
     }
 }

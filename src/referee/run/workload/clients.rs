@@ -73,7 +73,9 @@ pub async fn make_random_calls(
     is_throttled: bool,
     end: Duration,
 ) -> ClientProcess {
-    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ (caller.process + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mut chance = Xoshiro256PlusPlus::seed_from_u64(
+        seed ^ (caller.process + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
+    );
     let mean = clients as f64 / f64::from(run.settings.rate);
     // A limit close to the mean would raise the rate.
     let longest_gap = (mean * 4.0).max(1.0);
@@ -81,7 +83,8 @@ pub async fn make_random_calls(
     let mut next = run.instant(Duration::ZERO);
     loop {
         // Exponential gaps make a Poisson process, as if every call came from another client.
-        next += Duration::from_secs_f64((-mean * (1.0 - chance.random::<f64>()).ln()).min(longest_gap));
+        next +=
+            Duration::from_secs_f64((-mean * (1.0 - chance.random::<f64>()).ln()).min(longest_gap));
         if next < Instant::now() {
             continue;
         }
@@ -102,7 +105,9 @@ pub async fn make_random_calls(
         run.generator().learn(&operation, &completion);
         match completion {
             Completion::Ok(_) => run.throttle().on_success(run.now()),
-            _ if run.now() >= sent + run.settings.timeout => run.throttle().on_timeout(sent, run.now()),
+            _ if run.now() >= sent + run.settings.timeout => {
+                run.throttle().on_timeout(sent, run.now())
+            }
             _ => {}
         }
     }
@@ -140,7 +145,9 @@ pub async fn hold_names(
     while run.now() < end && !run.recorder.is_full() {
         match holder.next(run.now()) {
             HolderStep::Wait(long) => sleep(long).await,
-            HolderStep::Write { name, owner, token } => run.resources.write(&run.recorder, &name, &owner, &token),
+            HolderStep::Write { name, owner, token } => {
+                run.resources.write(&run.recorder, &name, &owner, &token)
+            }
             HolderStep::Call { operation, node } => {
                 if caller.node != node {
                     caller.node = node;
@@ -172,7 +179,8 @@ pub async fn wait_for_recovery(run: &RunContext, caller: &mut ClientProcess) {
 
 fn move_to_next_node(run: &RunContext, caller: &mut ClientProcess) {
     let core = run.core();
-    caller.node = *core.iter().find(|node| **node > caller.node).or(core.first()).unwrap_or(&caller.node);
+    caller.node =
+        *core.iter().find(|node| **node > caller.node).or(core.first()).unwrap_or(&caller.node);
     caller.client = run.running.client(caller.node);
 }
 
@@ -189,8 +197,11 @@ pub async fn read_everything(
     finds_leader: bool,
 ) -> usize {
     let core = run.core();
-    let mut shares =
-        callers.into_iter().filter(|c| core.contains(&c.node)).map(|c| (c, VecDeque::new())).collect::<Vec<_>>();
+    let mut shares = callers
+        .into_iter()
+        .filter(|c| core.contains(&c.node))
+        .map(|c| (c, VecDeque::new()))
+        .collect::<Vec<_>>();
     shares.truncate(READERS_PER_NODE * core.len());
     if shares.is_empty() {
         return 0;
@@ -241,6 +252,8 @@ fn final_reads(run: &RunContext, held: &UsedKeys) -> Vec<Operation> {
     let (more, groups) = generator.used();
     names.extend(more.iter().cloned());
     let names = names.into_iter().map(|name| Operation::Whereis { name, result: None });
-    let groups = groups.union(&held.groups).map(|group| Operation::Members { group: group.clone(), result: None });
+    let groups = groups
+        .union(&held.groups)
+        .map(|group| Operation::Members { group: group.clone(), result: None });
     names.chain(groups).chain(generator.register_reads()).collect()
 }

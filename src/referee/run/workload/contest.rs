@@ -97,8 +97,10 @@ impl Contest {
             seen: BTreeMap::new(),
         };
         for fault in ahead {
-            let before = (fault.at.saturating_sub(fault.calm_since) / 2).min(Duration::from_millis(1_200));
-            let names = (0..KEPT).map(|k| format!("kept-{}-{}", fault.id, suffix(k))).collect::<Vec<_>>();
+            let before =
+                (fault.at.saturating_sub(fault.calm_since) / 2).min(Duration::from_millis(1_200));
+            let names =
+                (0..KEPT).map(|k| format!("kept-{}-{}", fault.id, suffix(k))).collect::<Vec<_>>();
             for (k, name) in names.iter().enumerate() {
                 let node = contest.nodes[(fault.id as usize + k) % contest.nodes.len()];
                 let until = fault.at.saturating_sub(before / 3);
@@ -120,7 +122,9 @@ impl Contest {
 
     /// Plans the calls for a fault that is now in force.
     pub fn began(&mut self, fault: &Fault, active: &ActiveFaults, now: Duration) {
-        let on = |wanted: Side| self.nodes.iter().copied().filter(move |node| active.side(*node) == wanted);
+        let on = |wanted: Side| {
+            self.nodes.iter().copied().filter(move |node| active.side(*node) == wanted)
+        };
         let few = on(Side::Minority).collect::<Vec<_>>();
         let many = on(Side::Majority).collect::<Vec<_>>();
         // A fault that began late lasts as long as planned.
@@ -130,7 +134,10 @@ impl Contest {
         let last = now + lasts.saturating_sub(RETRY_AFTER).max(lasts / 2);
         let part = |percent: u32| now + lasts * percent / 100;
         let choices = self.partitions * CONTESTED.len()..;
-        let pairs = choices.take(CONTESTED.len()).map_while(|k| self.unaware_pair(active, k)).collect::<Vec<_>>();
+        let pairs = choices
+            .take(CONTESTED.len())
+            .map_while(|k| self.unaware_pair(active, k))
+            .collect::<Vec<_>>();
         self.partitions += usize::from(!pairs.is_empty());
         for (k, pair) in pairs.into_iter().enumerate() {
             let name = match self.partitions {
@@ -141,8 +148,9 @@ impl Contest {
             // Each side wins now and then, if neither hears the other.
             let bob_first = k >= 2 && !active.audience(bob).contains(&alice);
             for (node, owner, is_first) in [(alice, "alice", !bob_first), (bob, "bob", bob_first)] {
-                let at =
-                    now + Duration::from_millis(50) * k as u32 + if is_first { Duration::ZERO } else { HEAD_START };
+                let at = now
+                    + Duration::from_millis(50) * k as u32
+                    + if is_first { Duration::ZERO } else { HEAD_START };
                 match k % 2 == 1 && self.abilities.leases {
                     true => self.plan_registration_under_lease(node, &name, owner, at, last, end),
                     false => self.plan_registration(node, &name, owner, at, last),
@@ -153,9 +161,12 @@ impl Contest {
             self.contested.entry(fault.id).or_default().push((name, pair));
         }
         let enders = [few.first().or(many.last()), many.first()];
-        for (name, node) in self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().zip(enders) {
+        for (name, node) in
+            self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().zip(enders)
+        {
             if let (Some(node), Some(token)) = (node, self.tokens.get(&name)) {
-                let operation = Operation::Unregister { name, token: Some(token.clone()), result: None };
+                let operation =
+                    Operation::Unregister { name, token: Some(token.clone()), result: None };
                 self.plan(*node, operation, part(30), last);
             }
         }
@@ -169,7 +180,9 @@ impl Contest {
                 self.plan_read(node, &name, now + Duration::from_millis(2_000));
             }
         }
-        for (k, name) in self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().enumerate() {
+        for (k, name) in
+            self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().enumerate()
+        {
             let node = self.nodes[k % self.nodes.len()];
             self.plan_read(node, &name, now + Duration::from_millis(1_500));
         }
@@ -179,44 +192,71 @@ impl Contest {
     pub fn next(&mut self, node: NodeId, kind: PlannedKind, now: Duration) -> Option<PlannedCall> {
         let due = self.due.get_mut(&node)?;
         due.retain(|planned| planned.until >= now);
-        let of_kind = (0..due.len()).filter(|at| due[*at].operation.is_read() == (kind == PlannedKind::Reads));
+        let of_kind = (0..due.len())
+            .filter(|at| due[*at].operation.is_read() == (kind == PlannedKind::Reads));
         let first = of_kind.filter(|at| due[*at].at <= now).min_by_key(|at| due[*at].at)?;
         let mut planned = due.remove(first);
         if let Operation::KeepAlive { lease, seen, .. } = &mut planned.operation {
             seen.extend(self.seen.get(lease).into_iter().flatten().cloned());
         }
-        if let Operation::Register { name, .. } | Operation::Whereis { name, .. } | Operation::Unregister { name, .. } =
-            &planned.operation
+        if let Operation::Register { name, .. }
+        | Operation::Whereis { name, .. }
+        | Operation::Unregister { name, .. } = &planned.operation
         {
             self.used.insert(name.clone());
         }
         Some(planned)
     }
 
-    pub fn learn(&mut self, node: NodeId, planned: PlannedCall, completion: &Completion, now: Duration) {
+    pub fn learn(
+        &mut self,
+        node: NodeId,
+        planned: PlannedCall,
+        completion: &Completion,
+        now: Duration,
+    ) {
         let again = now + RETRY_AFTER;
         match (planned.operation, completion) {
-            (_, Completion::Ok(Operation::Register { name, result: Some(RegisterResult::Granted { token }), .. })) => {
+            (
+                _,
+                Completion::Ok(Operation::Register {
+                    name,
+                    result: Some(RegisterResult::Granted { token }),
+                    ..
+                }),
+            ) => {
                 self.tokens.insert(name.clone(), token.clone());
             }
             (
                 Operation::KeepAlive { lease, .. },
-                Completion::Ok(Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. }),
+                Completion::Ok(Operation::KeepAlive {
+                    result: Some(KeepAliveResult::Alive { lost, .. }),
+                    ..
+                }),
             ) => {
-                self.seen.entry(lease).or_default().extend(lost.iter().map(|record| record.id.clone()));
+                self.seen
+                    .entry(lease)
+                    .or_default()
+                    .extend(lost.iter().map(|record| record.id.clone()));
             }
             (operation @ Operation::CreateLease { .. }, Completion::Fail(_)) => {
                 self.plan_after(node, operation, again, planned.until, planned.unknown);
             }
             (
                 operation @ Operation::Register { .. },
-                Completion::Fail(_) | Completion::Ok(Operation::Register { result: Some(RegisterResult::NoLease), .. }),
+                Completion::Fail(_)
+                | Completion::Ok(Operation::Register {
+                    result: Some(RegisterResult::NoLease), ..
+                }),
             ) => self.plan_after(node, operation, again, planned.until, planned.unknown),
             // Each lease has one owner, so nobody else repeats this call.
             (Operation::Register { lease: Some(_), .. }, Completion::Info(_)) => {}
             // The next call has another owner, which shows which of the two took effect.
-            (Operation::Register { name, owner, .. }, Completion::Info(_)) if planned.unknown < UNKNOWN_MAX => {
-                let operation = registration(&name, &format!("{owner}-{}", planned.unknown + 2), None);
+            (Operation::Register { name, owner, .. }, Completion::Info(_))
+                if planned.unknown < UNKNOWN_MAX =>
+            {
+                let operation =
+                    registration(&name, &format!("{owner}-{}", planned.unknown + 2), None);
                 self.plan_after(node, operation, again, planned.until, planned.unknown + 1);
             }
             (operation @ Operation::Unregister { .. }, Completion::Fail(_)) => {
@@ -241,7 +281,14 @@ impl Contest {
         Some([first, large[k % large.len()]])
     }
 
-    fn plan_registration(&mut self, node: NodeId, name: &str, owner: &str, at: Duration, until: Duration) {
+    fn plan_registration(
+        &mut self,
+        node: NodeId,
+        name: &str,
+        owner: &str,
+        at: Duration,
+        until: Duration,
+    ) {
         self.plan(node, registration(name, owner, None), at, until);
     }
 
@@ -257,12 +304,19 @@ impl Contest {
         healed: Duration,
     ) {
         let lease = format!("{name}-{owner}");
-        let create = Operation::CreateLease { lease: lease.clone(), ttl_ms: LEASE_TTL_MS, result: None };
+        let create =
+            Operation::CreateLease { lease: lease.clone(), ttl_ms: LEASE_TTL_MS, result: None };
         self.plan(node, create, at, until);
-        self.plan(node, registration(name, owner, Some(&lease)), at + Duration::from_millis(1), until);
+        self.plan(
+            node,
+            registration(name, owner, Some(&lease)),
+            at + Duration::from_millis(1),
+            until,
+        );
         let mut keep_at = at + KEEP_PERIOD;
         while keep_at < healed + KEPT_AFTER {
-            let operation = Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
+            let operation =
+                Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
             self.plan(node, operation, keep_at, keep_at + KEEP_PERIOD);
             keep_at += KEEP_PERIOD;
         }
@@ -274,13 +328,18 @@ impl Contest {
     fn plan_short_lease(&mut self, fault: u64, node: NodeId, at: Duration) {
         let name = format!("session-{fault}-{node}");
         let until = at + SHORT_LEASE_TIME;
-        let create = Operation::CreateLease { lease: name.clone(), ttl_ms: SHORT_LEASE_TTL_MS, result: None };
+        let create = Operation::CreateLease {
+            lease: name.clone(),
+            ttl_ms: SHORT_LEASE_TTL_MS,
+            result: None,
+        };
         self.plan(node, create, at, at + SHORT_LEASE_PERIOD);
         let operation = registration(&name, "holder", Some(&name));
         self.plan(node, operation, at + Duration::from_millis(1), at + SHORT_LEASE_PERIOD);
         let mut keep_at = at + SHORT_LEASE_PERIOD;
         while keep_at < until {
-            let operation = Operation::KeepAlive { lease: name.clone(), seen: Vec::new(), result: None };
+            let operation =
+                Operation::KeepAlive { lease: name.clone(), seen: Vec::new(), result: None };
             self.plan(node, operation, keep_at, keep_at + SHORT_LEASE_PERIOD);
             keep_at += SHORT_LEASE_PERIOD;
         }
@@ -295,7 +354,14 @@ impl Contest {
         self.plan_after(node, operation, at, until, 0);
     }
 
-    fn plan_after(&mut self, node: NodeId, operation: Operation, at: Duration, until: Duration, unknown: u32) {
+    fn plan_after(
+        &mut self,
+        node: NodeId,
+        operation: Operation,
+        at: Duration,
+        until: Duration,
+        unknown: u32,
+    ) {
         self.due.entry(node).or_default().push(PlannedCall { operation, at, until, unknown });
     }
 }
@@ -327,10 +393,19 @@ mod tests {
     }
 
     fn cut() -> (Fault, ActiveFaults) {
-        let links = [1, 2].into_iter().flat_map(|a| [3, 4, 5].into_iter().flat_map(move |b| [(a, b), (b, a)]));
+        let links = [1, 2]
+            .into_iter()
+            .flat_map(|a| [3, 4, 5].into_iter().flat_map(move |b| [(a, b), (b, a)]));
         let action = Cut { links: links.collect() }.into();
-        let fault =
-            Fault { id: 1, group: 1, kind: FaultKind::Halves, at_ms: 2_500, until_ms: Some(7_000), leader: 1, action };
+        let fault = Fault {
+            id: 1,
+            group: 1,
+            kind: FaultKind::Halves,
+            at_ms: 2_500,
+            until_ms: Some(7_000),
+            leader: 1,
+            action,
+        };
         let mut active = ActiveFaults::new(vec![1, 2, 3, 4, 5]);
         active.begin(&fault);
         (fault, active)
@@ -372,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_registration_is_made_again_until_the_fault_ends_and_an_unknown_one_by_another_owner() {
+    fn a_rejected_registration_is_retried_during_the_fault_and_an_unknown_one_by_another_owner() {
         let (fault, active) = cut();
         let mut contest = contest();
         contest.began(&fault, &active, ms(2_520));
@@ -390,7 +465,10 @@ mod tests {
         assert_eq!(second.operation, first.operation);
         contest.learn(1, second, &Completion::Info("timed out".to_owned()), ms(4_000));
         let third = next(&mut contest, 4_500).unwrap();
-        assert!(matches!(&third.operation, Operation::Register { owner, .. } if owner == "alice-2"), "{third:?}");
+        assert!(
+            matches!(&third.operation, Operation::Register { owner, .. } if owner == "alice-2"),
+            "{third:?}"
+        );
         contest.learn(1, third, &Completion::Fail("no leader".to_owned()), ms(6_900));
         assert_eq!(next(&mut contest, 8_000), None);
     }
@@ -400,7 +478,9 @@ mod tests {
         let (fault, active) = cut();
         let mut contest = contest();
         for (node, planned) in made_until(&mut contest, ms(1_400)) {
-            let Operation::Register { name, owner, .. } = planned.operation.clone() else { panic!("{planned:?}") };
+            let Operation::Register { name, owner, .. } = planned.operation.clone() else {
+                panic!("{planned:?}")
+            };
             let result = Some(RegisterResult::Granted { token: format!("{name}'s") });
             contest.learn(
                 node,
@@ -418,7 +498,8 @@ mod tests {
             }
         }
         ended.sort();
-        let expected = [("kept-1-a".to_owned(), Side::Minority), ("kept-1-b".to_owned(), Side::Majority)];
+        let expected =
+            [("kept-1-a".to_owned(), Side::Minority), ("kept-1-b".to_owned(), Side::Majority)];
         assert_eq!(ended, expected);
     }
 
@@ -429,7 +510,8 @@ mod tests {
         let mut partitions = 0;
         for seed in 1..=200 {
             let kind = FaultKind::ALL[seed as usize % FaultKind::ALL.len()];
-            let faults = FaultPlan::new(&FaultKinds(vec![kind]), 40, nodes.len(), seed).unwrap().faults;
+            let faults =
+                FaultPlan::new(&FaultKinds(vec![kind]), 40, nodes.len(), seed).unwrap().faults;
             let begins = faults.iter().map(|fault| (fault.at_ms, true, fault));
             let ends = faults.iter().filter_map(|fault| Some((fault.until_ms?, false, fault)));
             let mut moments = begins.chain(ends).collect::<Vec<_>>();
@@ -444,7 +526,11 @@ mod tests {
                 }
                 active.begin(&fault);
                 contest.began(&fault, &active, ms(at));
-                let up = nodes.iter().copied().filter(|node| active.is_up(*node)).collect::<BTreeSet<_>>();
+                let up = nodes
+                    .iter()
+                    .copied()
+                    .filter(|node| active.is_up(*node))
+                    .collect::<BTreeSet<_>>();
                 if up.iter().all(|node| active.audience(*node) == up) {
                     assert!(!contest.contested.contains_key(&fault.id), "{planned:?}");
                     continue;
@@ -453,7 +539,10 @@ mod tests {
                 let pairs = &contest.contested[&fault.id];
                 assert_eq!(pairs.len(), CONTESTED.len(), "{planned:?}");
                 for (name, [alice, bob]) in pairs {
-                    assert!(!active.audience(*alice).contains(bob), "{planned:?}: {name} at {alice} and {bob}");
+                    assert!(
+                        !active.audience(*alice).contains(bob),
+                        "{planned:?}: {name} at {alice} and {bob}"
+                    );
                 }
             }
         }

@@ -133,7 +133,8 @@ impl RunContext {
     /// Returns the nodes that are up and reach a majority. Without faults, these are all nodes.
     pub fn core(&self) -> Vec<NodeId> {
         let active_faults = self.active_faults();
-        let inside = |node: &NodeId| matches!(active_faults.side(*node), Side::Whole | Side::Majority);
+        let inside =
+            |node: &NodeId| matches!(active_faults.side(*node), Side::Whole | Side::Majority);
         active_faults.nodes().iter().copied().filter(inside).collect()
     }
 
@@ -145,7 +146,12 @@ impl RunContext {
     /// Returns whether a fault drops this answer.
     fn drops_answer(&self, node: NodeId) -> bool {
         let percent = self.active_faults().answers_lost(node);
-        percent > 0 && self.chance.lock().unwrap_or_else(PoisonError::into_inner).random_ratio(percent.into(), 100)
+        percent > 0
+            && self
+                .chance
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .random_ratio(percent.into(), 100)
     }
 
     /// Records each time in which the referee itself did not run, until the task ends.
@@ -174,12 +180,15 @@ impl RunContext {
         let process = Process::Client(caller.process);
         let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), operation);
         let deadline = Instant::now() + self.settings.timeout;
-        let answer = tokio::time::timeout_at(deadline + MARGIN, caller.client.call(operation, deadline)).await;
+        let answer =
+            tokio::time::timeout_at(deadline + MARGIN, caller.client.call(operation, deadline))
+                .await;
         let nothing_known = |why: &str| match operation.is_read() {
             true => Completion::Fail(why.to_owned()),
             false => Completion::Info(why.to_owned()),
         };
-        let mut completion = answer.unwrap_or_else(|_| nothing_known("timed out: the client never returned"));
+        let mut completion =
+            answer.unwrap_or_else(|_| nothing_known("timed out: the client never returned"));
         if matches!(completion, Completion::Ok(_)) && self.drops_answer(caller.node) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             completion = nothing_known(ANSWER_DROPPED);

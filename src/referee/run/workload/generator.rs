@@ -133,9 +133,11 @@ impl Generator {
                     known.learn_token("", token);
                 }
             }
-            Completion::Ok(Operation::Join { member, result: Some(JoinResult { token, .. }), .. })
-                if !token.is_empty() =>
-            {
+            Completion::Ok(Operation::Join {
+                member,
+                result: Some(JoinResult { token, .. }),
+                ..
+            }) if !token.is_empty() => {
                 known.learn_token(member, token);
             }
             Completion::Ok(_) => {}
@@ -149,7 +151,12 @@ impl Generator {
         match self.chance.random_range(0..100) {
             0..36 => {
                 self.owners_made += 1;
-                Operation::Register { name, owner: format!("worker-{}", self.owners_made), lease: None, result: None }
+                Operation::Register {
+                    name,
+                    owner: format!("worker-{}", self.owners_made),
+                    lease: None,
+                    result: None,
+                }
             }
             36..54 if token.is_some() => Operation::Unregister { name, token, result: None },
             36..60 => Operation::Unregister { name, token: None, result: None },
@@ -185,7 +192,8 @@ impl Generator {
             Pool::Groups => (&self.groups, GROUP_CALLS_MAX),
         };
         let free = (0..keys.len()).filter(|at| keys[*at].open < OPEN_MAX).choose(&mut self.chance);
-        let free = free.map(|at| (at, keys[at].calls >= calls_max || keys[at].unknown >= UNKNOWN_MAX));
+        let free =
+            free.map(|at| (at, keys[at].calls >= calls_max || keys[at].unknown >= UNKNOWN_MAX));
         // All keys are busy, so the pool grows by one for good.
         let (at, used_up) = free.unwrap_or((keys.len(), true));
         if used_up {
@@ -235,7 +243,14 @@ impl Generator {
 
 impl PoolKey {
     fn new(key: String) -> Self {
-        Self { key, calls: 0, unknown: 0, open: 0, tokens: BTreeMap::new(), stale_tokens: BTreeMap::new() }
+        Self {
+            key,
+            calls: 0,
+            unknown: 0,
+            open: 0,
+            tokens: BTreeMap::new(),
+            stale_tokens: BTreeMap::new(),
+        }
     }
 
     fn learn_token(&mut self, member: &str, token: &str) {
@@ -265,7 +280,11 @@ mod tests {
     use crate::run::history::RegisterResult;
 
     /// Makes calls and answers each of them.
-    fn run(seed: u64, calls: usize, answer: impl Fn(&Operation) -> Completion) -> (Vec<Operation>, Generator) {
+    fn run(
+        seed: u64,
+        calls: usize,
+        answer: impl Fn(&Operation) -> Completion,
+    ) -> (Vec<Operation>, Generator) {
         let mut generator = Generator::new(seed, Abilities::ALL);
         let made = (0..calls).map(|_| {
             let operation = generator.next_call();
@@ -309,11 +328,15 @@ mod tests {
     #[test]
     fn every_kind_of_call_is_made() {
         let (calls, _) = run(4, 2_000, granted);
-        let bare = |operation: &Operation| matches!(operation, Operation::Unregister { token: None, .. });
-        let by_token = |operation: &Operation| matches!(operation, Operation::Unregister { token: Some(_), .. });
+        let bare =
+            |operation: &Operation| matches!(operation, Operation::Unregister { token: None, .. });
+        let by_token = |operation: &Operation| {
+            matches!(operation, Operation::Unregister { token: Some(_), .. })
+        };
         assert!(calls.iter().any(bare) && calls.iter().any(by_token));
         for word in ["register", "unregister", "whereis", "join", "leave", "members"] {
-            let made = |operation: &Operation| serde_json::to_value(operation).unwrap()["f"] == word;
+            let made =
+                |operation: &Operation| serde_json::to_value(operation).unwrap()["f"] == word;
             assert!(calls.iter().filter(|operation| made(operation)).count() > 50, "{word}");
         }
     }
@@ -330,7 +353,11 @@ mod tests {
                     current.insert(name.clone(), owner.clone());
                     *result = Some(RegisterResult::Granted { token: owner.clone() });
                 }
-                Operation::Unregister { name, token: Some(token), .. } if current[name] != *token => stale += 1,
+                Operation::Unregister { name, token: Some(token), .. }
+                    if current[name] != *token =>
+                {
+                    stale += 1
+                }
                 _ => {}
             }
             generator.learn(&operation, &Completion::Ok(operation.clone()));

@@ -18,7 +18,9 @@ use quorate_api::{NodeId, TokenDigest};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use crate::run::history::{CreateLeaseResult, EndResult, KeepAliveResult, Operation, RegisterResult};
+use crate::run::history::{
+    CreateLeaseResult, EndResult, KeepAliveResult, Operation, RegisterResult,
+};
 use crate::run::system::{Abilities, Completion};
 
 /// Names that holders compete for at a time.
@@ -114,7 +116,8 @@ enum Ending {
 
 impl HoldingClient {
     pub fn new(id: u64, home: NodeId, nodes: Vec<NodeId>, abilities: Abilities, seed: u64) -> Self {
-        let chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ (id + 77).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let chance =
+            Xoshiro256PlusPlus::seed_from_u64(seed ^ (id + 77).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         Self {
             id,
             home,
@@ -162,7 +165,8 @@ impl HoldingClient {
     fn end_by_force(&mut self, now: Duration) -> Option<HolderStep> {
         let held = self.held.as_mut().filter(|_| self.abilities.tokens)?;
         held.loses_at.take_if(|at| *at <= now)?;
-        let entry = |claim: &Claim| claim.token.is_some().then(|| (claim.key.clone(), claim.token.clone()));
+        let entry =
+            |claim: &Claim| claim.token.is_some().then(|| (claim.key.clone(), claim.token.clone()));
         let operation = match held.names.iter().find_map(entry) {
             Some((name, token)) => Operation::Unregister { name, token, result: None },
             None => {
@@ -206,7 +210,10 @@ impl HoldingClient {
             ending,
             loses_at: self.chance.random_ratio(1, 3).then_some(now + ttl / 2),
         });
-        HolderStep::Call { operation: Operation::CreateLease { lease, ttl_ms, result: None }, node: self.home }
+        HolderStep::Call {
+            operation: Operation::CreateLease { lease, ttl_ms, result: None },
+            node: self.home,
+        }
     }
 
     fn keep_alive(&mut self) -> HolderStep {
@@ -237,7 +244,12 @@ impl HoldingClient {
             match &claim.token {
                 None if now >= claim.next_try => {
                     return Some(HolderStep::Call {
-                        operation: Operation::Register { name, owner, lease: Some(lease), result: None },
+                        operation: Operation::Register {
+                            name,
+                            owner,
+                            lease: Some(lease),
+                            result: None,
+                        },
                         node,
                     });
                 }
@@ -249,15 +261,27 @@ impl HoldingClient {
                     claim.next_renewal = now + RENEW_PERIOD;
                     let token = token.clone();
                     return Some(HolderStep::Call {
-                        operation: Operation::Renew { name, owner, lease: Some(lease), token, result: None },
+                        operation: Operation::Renew {
+                            name,
+                            owner,
+                            lease: Some(lease),
+                            token,
+                            result: None,
+                        },
                         node,
                     });
                 }
                 None | Some(_) => {}
             }
         }
-        let claim = held.group.as_mut().filter(|claim| claim.token.is_none() && now >= claim.next_try)?;
-        let operation = Operation::Join { group: claim.key.clone(), member: owner, lease: Some(lease), result: None };
+        let claim =
+            held.group.as_mut().filter(|claim| claim.token.is_none() && now >= claim.next_try)?;
+        let operation = Operation::Join {
+            group: claim.key.clone(),
+            member: owner,
+            lease: Some(lease),
+            result: None,
+        };
         Some(HolderStep::Call { operation, node })
     }
 
@@ -268,10 +292,15 @@ impl HoldingClient {
         match held.ending {
             Ending::RunOut => {
                 let certain_until = held.certain_until;
-                let names = held.names.iter().filter_map(|claim| Some((claim.key.clone(), claim.token.clone()?)));
+                let names = held
+                    .names
+                    .iter()
+                    .filter_map(|claim| Some((claim.key.clone(), claim.token.clone()?)));
                 let wake = |nth: u32| certain_until + SLEEP * nth;
                 let asleep = names.flat_map(|(name, token)| {
-                    (1..=WAKES).map(|nth| (wake(nth), name.clone(), lease.clone(), token.clone())).collect::<Vec<_>>()
+                    (1..=WAKES)
+                        .map(|nth| (wake(nth), name.clone(), lease.clone(), token.clone()))
+                        .collect::<Vec<_>>()
                 });
                 if self.abilities.tokens {
                     self.sleepers.extend(asleep);
@@ -290,10 +319,17 @@ impl HoldingClient {
                 HolderStep::Call { operation: Operation::Revoke { lease, result: None }, node }
             }
             Ending::GiveUp => {
-                match held.names.iter_mut().find_map(|claim| Some((claim.key.clone(), claim.token.take()?))) {
+                match held
+                    .names
+                    .iter_mut()
+                    .find_map(|claim| Some((claim.key.clone(), claim.token.take()?)))
+                {
                     Some((name, token)) => {
                         let token = Some(token).filter(|token| !token.is_empty());
-                        HolderStep::Call { operation: Operation::Unregister { name, token, result: None }, node }
+                        HolderStep::Call {
+                            operation: Operation::Unregister { name, token, result: None },
+                            node,
+                        }
                     }
                     None => {
                         self.end(now);
@@ -310,24 +346,36 @@ impl HoldingClient {
     }
 
     /// Takes the result of a call that was sent at `sent`.
-    pub fn learn(&mut self, operation: &Operation, completion: &Completion, sent: Duration, now: Duration) {
-        if let Completion::Ok(Operation::Revoke { lease, result: Some(EndResult::Now) }) = completion {
+    pub fn learn(
+        &mut self,
+        operation: &Operation,
+        completion: &Completion,
+        sent: Duration,
+        now: Duration,
+    ) {
+        if let Completion::Ok(Operation::Revoke { lease, result: Some(EndResult::Now) }) =
+            completion
+        {
             let join = |group: &String| {
                 let group = group.clone();
                 let member = lease.clone();
                 let lease = Some(lease.clone());
                 Operation::Join { group, member, lease, result: None }
             };
-            let keep_alive = Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
+            let keep_alive =
+                Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
             let calls = self.used.1.last().map(join).into_iter().chain([keep_alive]);
             self.late_calls.extend(calls.map(|call| (now, call, self.home)));
         }
-        let is_about = |held: &&mut HeldLease| operation.lease().is_none_or(|lease| lease == held.lease);
+        let is_about =
+            |held: &&mut HeldLease| operation.lease().is_none_or(|lease| lease == held.lease);
         let Some(held) = self.held.as_mut().filter(is_about) else { return };
         let answer = match completion {
             Completion::Ok(answer) => answer,
             // The call may have had an effect that nobody knows. The end of the lease removes it.
-            Completion::Info(_) if !matches!(operation, Operation::KeepAlive { .. } | Operation::Renew { .. }) => {
+            Completion::Info(_)
+                if !matches!(operation, Operation::KeepAlive { .. } | Operation::Renew { .. }) =>
+            {
                 return self.end(now);
             }
             Completion::Info(_) | Completion::Fail(_) => {
@@ -344,37 +392,56 @@ impl HoldingClient {
                 held.certain_until = sent + held.ttl;
             }
             Operation::CreateLease { .. } => self.end(now),
-            Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, digest }), .. } => {
+            Operation::KeepAlive {
+                result: Some(KeepAliveResult::Alive { lost, digest }), ..
+            } => {
                 held.certain_until = sent + held.ttl;
                 held.next_keep = now + held.ttl / 4;
                 for record in lost {
                     held.seen.push(record.id.clone());
                     held.names.retain(|claim| claim.token.as_ref() != Some(&record.loser.1));
                 }
-                let tokens = held.names.iter().chain(&held.group).filter_map(|claim| claim.token.as_ref());
-                if digest.as_ref().is_some_and(|digest| *digest != TokenDigest::from_iter(tokens).to_string()) {
+                let tokens =
+                    held.names.iter().chain(&held.group).filter_map(|claim| claim.token.as_ref());
+                if digest
+                    .as_ref()
+                    .is_some_and(|digest| *digest != TokenDigest::from_iter(tokens).to_string())
+                {
                     // This node does not show what the holder believes it has.
-                    held.names.iter_mut().chain(&mut held.group).for_each(|claim| claim.token = None);
+                    held.names
+                        .iter_mut()
+                        .chain(&mut held.group)
+                        .for_each(|claim| claim.token = None);
                 }
             }
             // Another node may be cut off. If its own node does not know the lease, the client
             // makes a new one.
-            Operation::KeepAlive { result: Some(KeepAliveResult::Unknown), .. } if held.is_away => held.next_keep = now,
+            Operation::KeepAlive { result: Some(KeepAliveResult::Unknown), .. } if held.is_away => {
+                held.next_keep = now
+            }
             Operation::KeepAlive { .. } => self.end(now),
             Operation::Register { name, result: Some(result), .. } => match result {
-                RegisterResult::Granted { token } | RegisterResult::Held { token } => held.granted(name, token, now),
+                RegisterResult::Granted { token } | RegisterResult::Held { token } => {
+                    held.granted(name, token, now)
+                }
                 RegisterResult::Taken { .. } | RegisterResult::Stale => held.failed(operation, now),
                 RegisterResult::NoLease => self.end(now),
             },
-            Operation::Renew { name, result: Some(RegisterResult::Stale | RegisterResult::Taken { .. }), .. } => {
+            Operation::Renew {
+                name,
+                result: Some(RegisterResult::Stale | RegisterResult::Taken { .. }),
+                ..
+            } => {
                 held.names.retain(|claim| claim.key != *name);
             }
             Operation::Renew { result: Some(RegisterResult::NoLease), .. } => self.end(now),
-            Operation::Join { result: Some(joined), .. } => match (joined.no_lease, &mut held.group) {
-                (true, _) => self.end(now),
-                (false, Some(claim)) => claim.token = Some(joined.token.clone()),
-                (false, None) => {}
-            },
+            Operation::Join { result: Some(joined), .. } => {
+                match (joined.no_lease, &mut held.group) {
+                    (true, _) => self.end(now),
+                    (false, Some(claim)) => claim.token = Some(joined.token.clone()),
+                    (false, None) => {}
+                }
+            }
             Operation::Unregister { result: Some(EndResult::Now | EndResult::Before), .. } => {}
             _ => {}
         }
@@ -391,7 +458,9 @@ impl HeldLease {
                     .filter(|claim| claim.key == *name)
                     .for_each(|claim| claim.next_try = now + RETRY_AFTER);
             }
-            Operation::Join { .. } => self.group.iter_mut().for_each(|claim| claim.next_try = now + RETRY_AFTER),
+            Operation::Join { .. } => {
+                self.group.iter_mut().for_each(|claim| claim.next_try = now + RETRY_AFTER)
+            }
             _ => {}
         }
     }
@@ -448,9 +517,15 @@ mod tests {
             Operation::KeepAlive { result, .. } => {
                 *result = Some(KeepAliveResult::Alive { lost: Vec::new(), digest: None })
             }
-            Operation::Register { result, .. } => *result = Some(RegisterResult::Granted { token: "7".to_owned() }),
-            Operation::Renew { result, .. } => *result = Some(RegisterResult::Held { token: "7".to_owned() }),
-            Operation::Unregister { result, .. } | Operation::Revoke { result, .. } => *result = Some(EndResult::Now),
+            Operation::Register { result, .. } => {
+                *result = Some(RegisterResult::Granted { token: "7".to_owned() })
+            }
+            Operation::Renew { result, .. } => {
+                *result = Some(RegisterResult::Held { token: "7".to_owned() })
+            }
+            Operation::Unregister { result, .. } | Operation::Revoke { result, .. } => {
+                *result = Some(EndResult::Now)
+            }
             _ => {}
         }
         Completion::Ok(operation)
@@ -466,7 +541,8 @@ mod tests {
             _ => None,
         });
         let called = called.collect::<BTreeSet<_>>();
-        for f in ["create-lease", "keep-alive", "register", "renew", "join", "revoke", "unregister"] {
+        for f in ["create-lease", "keep-alive", "register", "renew", "join", "revoke", "unregister"]
+        {
             assert!(called.contains(f), "{f} of {called:?}");
         }
         assert!(done.iter().any(|(_, step)| matches!(step, HolderStep::Write { .. })));
@@ -478,7 +554,9 @@ mod tests {
         let last_keep = |until: usize, lease: &str| {
             let kept = done[..until].iter().rev().find_map(|(at, step)| match step {
                 HolderStep::Call {
-                    operation: Operation::KeepAlive { lease: of, .. } | Operation::CreateLease { lease: of, .. },
+                    operation:
+                        Operation::KeepAlive { lease: of, .. }
+                        | Operation::CreateLease { lease: of, .. },
                     ..
                 } => (of == lease).then_some(*at),
                 _ => None,
@@ -496,7 +574,10 @@ mod tests {
     fn no_owner_has_two_leases_and_no_lease_two_owners() {
         let mut pairs = BTreeSet::new();
         for (_, step) in run_holder(30_000, granted) {
-            if let HolderStep::Call { operation: Operation::Register { owner, lease, .. }, .. } = step {
+            if let HolderStep::Call {
+                operation: Operation::Register { owner, lease, .. }, ..
+            } = step
+            {
                 pairs.insert((owner, lease.unwrap()));
             }
         }
@@ -509,8 +590,9 @@ mod tests {
             Operation::KeepAlive { .. } => Completion::Fail("no leader".to_owned()),
             other => granted(other),
         });
-        let created =
-            done.iter().filter(|(_, s)| matches!(s, HolderStep::Call { operation: Operation::CreateLease { .. }, .. }));
+        let created = done.iter().filter(|(_, s)| {
+            matches!(s, HolderStep::Call { operation: Operation::CreateLease { .. }, .. })
+        });
         assert!(created.count() > 3);
     }
 }

@@ -42,7 +42,10 @@ struct ActiveKey {
 
 impl RegisterGenerator {
     pub fn new() -> Self {
-        let active = std::array::from_fn(|number| ActiveKey { number: number as u64, ..ActiveKey::default() });
+        let active = std::array::from_fn(|number| ActiveKey {
+            number: number as u64,
+            ..ActiveKey::default()
+        });
         Self { active, key_count: ACTIVE_KEYS as u64 }
     }
 
@@ -68,16 +71,24 @@ impl RegisterGenerator {
         match (rng.random_range(0..10), active.last_seen) {
             (0..4, Some(from)) => Operation::Cas { key, from, to: value, result: None },
             // This one usually has to fail.
-            (4, _) => Operation::Cas { key, from: rng.random_range(0..=value), to: value, result: None },
+            (4, _) => {
+                Operation::Cas { key, from: rng.random_range(0..=value), to: value, result: None }
+            }
             _ => Operation::Write { key, value },
         }
     }
 
     pub fn learn(&mut self, request: &Operation, completion: &Completion) {
-        let (Operation::Read { key, .. } | Operation::Write { key, .. } | Operation::Cas { key, .. }) = request else {
+        let (Operation::Read { key, .. }
+        | Operation::Write { key, .. }
+        | Operation::Cas { key, .. }) = request
+        else {
             return;
         };
-        let Some(active) = self.active.iter_mut().find(|active| active.number == key.number()) else { return };
+        let Some(active) = self.active.iter_mut().find(|active| active.number == key.number())
+        else {
+            return;
+        };
         match completion {
             Completion::Fail(_) if !request.is_read() => active.writes -= 1,
             Completion::Ok(

@@ -45,13 +45,14 @@ pub async fn wait_for_agreement(run: &Arc<RunContext>, least_wait: Duration) -> 
         // Nodes that are cut off for good cannot agree.
         let core = run.core();
         let views = views.iter().filter(|(node, _)| core.contains(node));
-        let agree = all_equal(views.map(|(_, view)| view.as_ref().map(|view| (&view.names, &view.groups))))
-            && all_equal(
-                conflicts
-                    .iter()
-                    .filter(|(node, _)| core.contains(node))
-                    .map(|(_, records)| records.as_ref().map(as_set)),
-            );
+        let agree =
+            all_equal(views.map(|(_, view)| view.as_ref().map(|view| (&view.names, &view.groups))))
+                && all_equal(
+                    conflicts
+                        .iter()
+                        .filter(|(node, _)| core.contains(node))
+                        .map(|(_, records)| records.as_ref().map(as_set)),
+                );
         agreed = if agree && Instant::now() >= earliest { agreed + 1 } else { 0 };
         if agreed == 2 || Instant::now() >= end {
             break;
@@ -73,7 +74,8 @@ fn as_set(records: &Option<Vec<Conflict>>) -> BTreeSet<&Conflict> {
 
 async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
     let nothing = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
-    let pending = run.recorder.invoke(Process::Observer, node, run.side(node), &Operation::View(nothing));
+    let pending =
+        run.recorder.invoke(Process::Observer, node, run.side(node), &Operation::View(nothing));
     match run.running.view(node, Instant::now() + OBSERVATION_TIMEOUT).await {
         Ok(view) => {
             run.recorder.complete(pending, Completion::Ok(Operation::View(view.clone())));
@@ -93,7 +95,10 @@ fn all_equal<T: PartialEq>(mut all: impl Iterator<Item = Option<T>>) -> bool {
 }
 
 /// Does the same at every node that is up, at all nodes at once.
-pub async fn at_all<T, F>(run: &Arc<RunContext>, operation: impl Fn(Arc<RunContext>, NodeId) -> F) -> Vec<(NodeId, T)>
+pub async fn at_all<T, F>(
+    run: &Arc<RunContext>,
+    operation: impl Fn(Arc<RunContext>, NodeId) -> F,
+) -> Vec<(NodeId, T)>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,

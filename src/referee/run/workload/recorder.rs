@@ -45,7 +45,13 @@ impl Recorder {
         self.recorded().weight >= WEIGHT_MAX
     }
 
-    pub fn invoke(&self, process: Process, node: NodeId, side: Side, operation: &Operation) -> PendingCall {
+    pub fn invoke(
+        &self,
+        process: Process,
+        node: NodeId,
+        side: Side,
+        operation: &Operation,
+    ) -> PendingCall {
         let index = self.add(|event| HistoryEvent {
             kind: EventKind::Invoke,
             process,
@@ -75,7 +81,12 @@ impl Recorder {
     }
 
     pub fn nemesis(&self, operation: Operation) {
-        self.add(|event| HistoryEvent { kind: EventKind::Info, process: Process::Nemesis, operation, ..event });
+        self.add(|event| HistoryEvent {
+            kind: EventKind::Info,
+            process: Process::Nemesis,
+            operation,
+            ..event
+        });
     }
 
     pub fn watcher(&self, watcher: u64, node: NodeId, event: WatcherEvent) {
@@ -86,14 +97,26 @@ impl Recorder {
     }
 
     pub fn resource(&self, operation: Operation) {
-        self.add(|event| HistoryEvent { kind: EventKind::Ok, process: Process::Resource, operation, ..event });
+        self.add(|event| HistoryEvent {
+            kind: EventKind::Ok,
+            process: Process::Resource,
+            operation,
+            ..event
+        });
     }
 
     pub fn conflicts(&self, node: NodeId, side: Side, records: Vec<Conflict>) {
         let operation = Operation::Conflicts { records };
         let kind = EventKind::Ok;
         let process = Process::Observer;
-        self.add(|event| HistoryEvent { kind, process, operation, node: Some(node), side: Some(side), ..event });
+        self.add(|event| HistoryEvent {
+            kind,
+            process,
+            operation,
+            node: Some(node),
+            side: Some(side),
+            ..event
+        });
     }
 
     /// Returns all events so far, and begins anew.
@@ -129,11 +152,13 @@ impl Recorder {
 
 fn weight(operation: &Operation) -> u64 {
     match operation {
-        Operation::View(view) => 1 + (view.names.len() + view.groups.values().map(|g| g.len()).sum::<usize>()) as u64,
-        Operation::Conflicts { records } => 1 + records.len() as u64,
-        Operation::Watched(WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. }) => {
-            1 + changes.len() as u64
+        Operation::View(view) => {
+            1 + (view.names.len() + view.groups.values().map(|g| g.len()).sum::<usize>()) as u64
         }
+        Operation::Conflicts { records } => 1 + records.len() as u64,
+        Operation::Watched(
+            WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. },
+        ) => 1 + changes.len() as u64,
         _ => 1,
     }
 }

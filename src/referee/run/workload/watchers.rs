@@ -36,7 +36,12 @@ pub struct WatcherSettings {
 /// Returns a watcher for each node, the first one slow, and one with a prefix.
 pub fn for_nodes(nodes: &[NodeId], prefix: &str) -> Vec<WatcherSettings> {
     let each = nodes.iter().enumerate();
-    let each = each.map(|(at, node)| WatcherSettings { id: at as u64, node: *node, prefix: None, slow: at == 0 });
+    let each = each.map(|(at, node)| WatcherSettings {
+        id: at as u64,
+        node: *node,
+        prefix: None,
+        slow: at == 0,
+    });
     let filtered = nodes.last().map(|node| WatcherSettings {
         id: nodes.len() as u64,
         node: *node,
@@ -47,9 +52,14 @@ pub fn for_nodes(nodes: &[NodeId], prefix: &str) -> Vec<WatcherSettings> {
 }
 
 /// Watches until `finish` becomes true and everything was reported.
-pub async fn follow(run: Arc<RunContext>, settings: WatcherSettings, finish: watch::Receiver<bool>) {
+pub async fn follow(
+    run: Arc<RunContext>,
+    settings: WatcherSettings,
+    finish: watch::Receiver<bool>,
+) {
     let mut streams = settings.id;
-    let mut watcher = RunWatcher { node: settings.node, run, settings, position: None, finish, finished: None };
+    let mut watcher =
+        RunWatcher { node: settings.node, run, settings, position: None, finish, finished: None };
     while watcher.finished().is_none_or(|at| at.elapsed() < CATCH_UP_TIMEOUT) {
         let last = match watcher.begin().await {
             Some(stream) => watcher.read(stream).await,
@@ -95,9 +105,13 @@ impl RunWatcher {
         }
         let after = self.position.as_deref();
         let prefix = self.settings.prefix.as_deref();
-        let asked = self.run.running.watch(self.node, after, prefix, Instant::now() + BEGIN_TIMEOUT);
+        let asked =
+            self.run.running.watch(self.node, after, prefix, Instant::now() + BEGIN_TIMEOUT);
         let stream = timeout(BEGIN_TIMEOUT, asked).await.ok()?.ok()?;
-        self.record(WatcherEvent::Begun { after: self.position.clone(), prefix: self.settings.prefix.clone() });
+        self.record(WatcherEvent::Begun {
+            after: self.position.clone(),
+            prefix: self.settings.prefix.clone(),
+        });
         Some(stream)
     }
 
@@ -111,8 +125,12 @@ impl RunWatcher {
                 // A node that is cut off for good never gets the last changes.
                 (Some(_), _) if !self.run.core().contains(&self.node) => (began, leave()),
                 (Some(finished), _) if finished.elapsed() > CATCH_UP_TIMEOUT => (began, leave()),
-                (Some(finished), Some(last)) => (finished.max(last) + QUIET, WatcherEvent::CaughtUp),
-                (None, _) | (_, None) => (began + STREAM_TIME + STAGGER * self.settings.id as u32, leave()),
+                (Some(finished), Some(last)) => {
+                    (finished.max(last) + QUIET, WatcherEvent::CaughtUp)
+                }
+                (None, _) | (_, None) => {
+                    (began + STREAM_TIME + STAGGER * self.settings.id as u32, leave())
+                }
             };
             let (event, position) = tokio::select! {
                 () = sleep_until(until) => (at_the_end, None),
@@ -122,12 +140,16 @@ impl RunWatcher {
             self.record(event.clone());
             self.position = position.or(self.position.take());
             match event {
-                WatcherEvent::State { .. } | WatcherEvent::Change { .. } => last_change = Some(Instant::now()),
+                WatcherEvent::State { .. } | WatcherEvent::Change { .. } => {
+                    last_change = Some(Instant::now())
+                }
                 WatcherEvent::Progress { .. } => last_change = last_change.or(Some(Instant::now())),
                 WatcherEvent::Begun { .. } => {}
                 WatcherEvent::Stalled => return None,
                 WatcherEvent::Resync | WatcherEvent::CaughtUp => return Some(event),
-                WatcherEvent::Overflow | WatcherEvent::Ended { .. } => return last_change.map(|_| event),
+                WatcherEvent::Overflow | WatcherEvent::Ended { .. } => {
+                    return last_change.map(|_| event);
+                }
             }
             if self.settings.slow {
                 sleep(SLOW_READ_TIME).await;

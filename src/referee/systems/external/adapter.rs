@@ -72,7 +72,8 @@ impl AdapterClient {
         deadline: Instant,
         check: impl FnOnce(T) -> Result<U, String>,
     ) -> Result<U, RequestError> {
-        body["timeout_ms"] = json!(deadline.saturating_duration_since(Instant::now()).as_millis().max(1));
+        body["timeout_ms"] =
+            json!(deadline.saturating_duration_since(Instant::now()).as_millis().max(1));
         self.client.request_and(body, deadline, check).await
     }
 
@@ -80,22 +81,38 @@ impl AdapterClient {
     fn grant(&self, owner: Option<String>, token: Option<u64>) -> Result<(String, String), String> {
         let owner = owner.filter(|owner| !owner.is_empty()).ok_or("`owner` is missing or empty")?;
         let token = match self.has_tokens {
-            true => token.ok_or("`token` is missing, and the system's file has \"tokens\"")?.to_string(),
+            true => {
+                token.ok_or("`token` is missing, and the system's file has \"tokens\"")?.to_string()
+            }
             false => owner.clone(),
         };
         Ok((owner, token))
     }
 
     /// Returns whether the key was created, and the owner and token that it has then.
-    async fn create(&self, key: String, asker: &str, deadline: Instant) -> CallResult<(bool, (String, String))> {
+    async fn create(
+        &self,
+        key: String,
+        asker: &str,
+        deadline: Instant,
+    ) -> CallResult<(bool, (String, String))> {
         let check = |CreateOk { created, owner, token }| match owner {
-            Some(owner) if created && owner != asker => Err("a key that was created has the request's owner".into()),
+            Some(owner) if created && owner != asker => {
+                Err("a key that was created has the request's owner".into())
+            }
             owner => Ok((created, self.grant(owner.or(created.then(|| asker.to_owned())), token)?)),
         };
-        Ok(self.request(json!({"type": "create", "key": key, "owner": asker}), deadline, check).await?)
+        Ok(self
+            .request(json!({"type": "create", "key": key, "owner": asker}), deadline, check)
+            .await?)
     }
 
-    async fn remove(&self, key: String, token: Option<&str>, deadline: Instant) -> CallResult<EndResult> {
+    async fn remove(
+        &self,
+        key: String,
+        token: Option<&str>,
+        deadline: Instant,
+    ) -> CallResult<EndResult> {
         let mut body = json!({"type": "remove", "key": key});
         let otherwise = match token {
             None => EndResult::Absent,
@@ -114,17 +131,24 @@ impl AdapterClient {
     }
 
     /// Makes a call, and returns it with its result.
-    pub async fn answer(&self, mut operation: Operation, deadline: Instant) -> CallResult<Operation> {
+    pub async fn answer(
+        &self,
+        mut operation: Operation,
+        deadline: Instant,
+    ) -> CallResult<Operation> {
         match &mut operation {
             Operation::Register { name, owner, result, .. } => {
                 *result = Some(match self.create(format!("n/{name}"), owner, deadline).await? {
                     (true, (_, token)) => RegisterResult::Granted { token },
-                    (false, (current, token)) if current == *owner => RegisterResult::Held { token },
+                    (false, (current, token)) if current == *owner => {
+                        RegisterResult::Held { token }
+                    }
                     (false, (owner, token)) => RegisterResult::Taken { owner, token },
                 });
             }
             Operation::Join { group, member, result, .. } => {
-                let (new, (_, token)) = self.create(format!("g/{group}/{member}"), member, deadline).await?;
+                let (new, (_, token)) =
+                    self.create(format!("g/{group}/{member}"), member, deadline).await?;
                 let token = if self.has_tokens { token } else { String::new() };
                 *result = Some(JoinResult { token, new, no_lease: false, revision: None });
             }
@@ -132,10 +156,14 @@ impl AdapterClient {
                 *result = Some(self.remove(format!("n/{name}"), token.as_deref(), deadline).await?);
             }
             Operation::Leave { group, member, token, result } => {
-                *result = Some(self.remove(format!("g/{group}/{member}"), token.as_deref(), deadline).await?);
+                *result = Some(
+                    self.remove(format!("g/{group}/{member}"), token.as_deref(), deadline).await?,
+                );
             }
             Operation::Whereis { name, result } => {
-                let check = |ReadOk { owner, token }| owner.map(|owner| self.grant(Some(owner), token)).transpose();
+                let check = |ReadOk { owner, token }| {
+                    owner.map(|owner| self.grant(Some(owner), token)).transpose()
+                };
                 let read = json!({"type": "read", "key": format!("n/{name}")});
                 let (owner, token) = self.request(read, deadline, check).await?.unzip();
                 *result = Some(WhereisResult { owner, token });
@@ -143,10 +171,15 @@ impl AdapterClient {
             Operation::Members { group, result } => {
                 let prefix = format!("g/{group}/");
                 let check = |ListOk { keys }| {
-                    let members = keys.iter().map(|key| key.strip_prefix(&prefix).map(str::to_owned));
-                    members.collect::<Option<Vec<_>>>().ok_or("each key has to begin with the prefix".to_owned())
+                    let members =
+                        keys.iter().map(|key| key.strip_prefix(&prefix).map(str::to_owned));
+                    members
+                        .collect::<Option<Vec<_>>>()
+                        .ok_or("each key has to begin with the prefix".to_owned())
                 };
-                let members = self.request(json!({"type": "list", "prefix": prefix}), deadline, check).await?;
+                let members = self
+                    .request(json!({"type": "list", "prefix": prefix}), deadline, check)
+                    .await?;
                 *result = Some(members_result(members));
             }
             _ => return Err(CallError::NotApplied("adapters have no such call".to_owned())),
@@ -156,12 +189,21 @@ impl AdapterClient {
 
     pub async fn view(&self, node: NodeId, deadline: Instant) -> Result<View, RequestError> {
         let check = |ViewOk { entries }| {
-            let mut view = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
+            let mut view =
+                View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
             for ViewedEntry { key, owner, token } in entries {
                 match key.split('/').collect::<Vec<_>>()[..] {
-                    ["n", name] => drop(view.names.insert(name.to_owned(), self.grant(owner, token)?)),
-                    ["g", group, member] => drop(view.groups.entry(group.into()).or_default().insert(member.into())),
-                    _ => return Err(format!("the key {key:?} is neither n/NAME nor g/GROUP/MEMBER")),
+                    ["n", name] => {
+                        view.names.insert(name.to_owned(), self.grant(owner, token)?);
+                    }
+                    ["g", group, member] => {
+                        view.groups.entry(group.into()).or_default().insert(member.into());
+                    }
+                    _ => {
+                        return Err(format!(
+                            "the key {key:?} is neither n/NAME nor g/GROUP/MEMBER"
+                        ));
+                    }
                 }
             }
             view.names.remove(TRIAL);

@@ -84,28 +84,54 @@ impl SystemFile {
     pub fn parse(text: &str) -> Result<Self, String> {
         let at = |(span, why): (Range<usize>, String)| match span.end {
             0 => why,
-            _ => format!("line {}: {why}", text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1),
+            _ => format!(
+                "line {}: {why}",
+                text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1
+            ),
         };
         let parsed = toml::from_str::<Self>(text);
-        let file = parsed.map_err(|why| at((why.span().unwrap_or_default(), why.message().to_owned())))?;
+        let file =
+            parsed.map_err(|why| at((why.span().unwrap_or_default(), why.message().to_owned())))?;
         file.check(text).map_err(at)?;
         Ok(file)
     }
 
     fn check(&self, text: &str) -> Result<(), (Range<usize>, String)> {
-        let require = |holds: bool, span, why: &str| if holds { Ok(()) } else { Err((span, why.to_owned())) };
+        let require =
+            |holds: bool, span, why: &str| if holds { Ok(()) } else { Err((span, why.to_owned())) };
         let has = self.abilities();
         let promises = self.promises();
         let promised = || self.promises.span();
-        require(has.names || has.groups, self.has.span(), "`has` needs \"names\", \"groups\" or both")?;
-        require(promises != Promises::NONE, promised(), "name at least one promise, such as \"linearizable\"")?;
-        require(has.views || !promises.converges, promised(), "\"converges\" needs \"views\" in `has`")?;
-        let why = "\"majority\" refuses on the small side, and \"available\" answers there: choose one";
+        require(
+            has.names || has.groups,
+            self.has.span(),
+            "`has` needs \"names\", \"groups\" or both",
+        )?;
+        require(
+            promises != Promises::NONE,
+            promised(),
+            "name at least one promise, such as \"linearizable\"",
+        )?;
+        require(
+            has.views || !promises.converges,
+            promised(),
+            "\"converges\" needs \"views\" in `has`",
+        )?;
+        let why =
+            "\"majority\" refuses on the small side, and \"available\" answers there: choose one";
         require(!(promises.majority && promises.available), promised(), why)?;
         for bound in self.election_ms.iter().chain(&self.convergence_ms) {
-            require(BOUND_MS.contains(bound.get_ref()), bound.span(), "give 100 to 60000 milliseconds")?;
+            require(
+                BOUND_MS.contains(bound.get_ref()),
+                bound.span(),
+                "give 100 to 60000 milliseconds",
+            )?;
         }
-        require((1..=16).contains(&self.ports.get_ref().len()), self.ports.span(), "name 1 to 16 ports")?;
+        require(
+            (1..=16).contains(&self.ports.get_ref().len()),
+            self.ports.span(),
+            "name 1 to 16 ports",
+        )?;
         let mut known = OF_NODE.to_vec();
         for port in self.ports.get_ref() {
             let is_new = !known.contains(&port.as_str()) && !OF_COMMAND.contains(&port.as_str());
@@ -118,8 +144,13 @@ impl SystemFile {
         for (template, known) in self.peer.iter().map(|peer| (peer, &known)).chain(commands) {
             let Range { start, end } = template.span();
             require(!template.get_ref().trim().is_empty(), start..end, "this cannot be empty")?;
-            if let Some((at, name)) = placeholders(&text[start..end]).find(|(_, name)| !known.contains(name)) {
-                let why = format!("unknown placeholder {{{name}}}; known here are {{{}}}", known.join("}, {"));
+            if let Some((at, name)) =
+                placeholders(&text[start..end]).find(|(_, name)| !known.contains(name))
+            {
+                let why = format!(
+                    "unknown placeholder {{{name}}}; known here are {{{}}}",
+                    known.join("}, {")
+                );
                 return Err((start + at.start..end, why));
             }
         }
@@ -158,8 +189,13 @@ impl SystemFile {
     }
 
     pub fn pace(&self) -> Pace {
-        let time = |ms: &Option<Spanned<u64>>| ms.as_ref().map(|ms| Duration::from_millis(*ms.get_ref()));
-        Pace { election: time(&self.election_ms), convergence: time(&self.convergence_ms), ..Pace::default() }
+        let time =
+            |ms: &Option<Spanned<u64>>| ms.as_ref().map(|ms| Duration::from_millis(*ms.get_ref()));
+        Pace {
+            election: time(&self.election_ms),
+            convergence: time(&self.convergence_ms),
+            ..Pace::default()
+        }
     }
 
     /// Returns the template for one server in `{peers}`.
@@ -195,7 +231,8 @@ fn placeholders(template: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
 pub fn fill(template: &str, values: &BTreeMap<&str, String>) -> String {
     let mut filled = String::new();
     let mut done = 0;
-    for (at, value) in placeholders(template).filter_map(|(at, name)| Some((at, values.get(name)?))) {
+    for (at, value) in placeholders(template).filter_map(|(at, name)| Some((at, values.get(name)?)))
+    {
         filled.extend([&template[done..at.start], value]);
         done = at.end;
     }
@@ -206,7 +243,8 @@ pub fn fill(template: &str, values: &BTreeMap<&str, String>) -> String {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "has = ['names']\npromises = ['linearizable']\nadapter = 'a'\nserver = '''\ncd {data}\ns'''\n";
+    const GOOD: &str = "has = ['names']\npromises = ['linearizable']\nadapter = 'a'\nserver = '''\n\
+        cd {data}\ns'''\n";
 
     #[test]
     fn a_wrong_file_is_refused_with_its_line() {
@@ -225,7 +263,11 @@ mod tests {
             ("'a'", "'a'\nelection_ms = 5", "line 4: give 100 to"),
             ("'a'", "'a'\nports = ['data']", "line 4: a port cannot be called \"data\""),
             ("'a'", "'a'\npeer = '{peers}'", "line 4: unknown placeholder {peers}"),
-            ("{data}", "{dir}", "line 5: unknown placeholder {dir}; known here are {node}, {address}, {port},"),
+            (
+                "{data}",
+                "{dir}",
+                "line 5: unknown placeholder {dir}; known here are {node}, {address}, {port},",
+            ),
         ] {
             let why = SystemFile::parse(&GOOD.replace(from, to)).unwrap_err();
             assert!(why.starts_with(expected), "{to}: {why}");
@@ -235,6 +277,9 @@ mod tests {
     #[test]
     fn the_shells_own_braces_are_no_placeholders() {
         let values = BTreeMap::from([("node", "2".to_owned())]);
-        assert_eq!(fill("{ a ${node} n{node}; } {\"id\":{node}}", &values), "{ a ${node} n2; } {\"id\":2}");
+        assert_eq!(
+            fill("{ a ${node} n{node}; } {\"id\":{node}}", &values),
+            "{ a ${node} n2; } {\"id\":2}"
+        );
     }
 }

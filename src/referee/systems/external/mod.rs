@@ -42,15 +42,15 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, ADAPTER_TIME, Abilities, CorruptionOutcome, NOT_DONE, Pace, Promises, Reach, Running, SERVERS, StartFailure,
-    System, SystemClient, WARNING,
+    ABOUT, ADAPTER_TIME, Abilities, CorruptionOutcome, NOT_DONE, Pace, Promises, Reach, Running,
+    SERVERS, StartFailure, System, SystemClient, WARNING,
 };
 
 /// The first port of a node that has an address of its own.
 const FIRST_PORT: u16 = 7_100;
 const NO_NAMESPACES: &str = "needs --net netns: only the kernel can cut its links";
-const FAKETIME_ADVICE: &str = "For the fault skew the servers run with libfaketime, which breaks some programs. See \
-                               \"Disks and clocks\" in docs/your-system.md";
+const FAKETIME_ADVICE: &str = "For the fault skew the servers run with libfaketime, which breaks \
+    some programs. See \"Disks and clocks\" in docs/your-system.md";
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
@@ -75,10 +75,15 @@ pub enum SystemFileError {
 
 impl ExternalSystem {
     /// Reads a user's file. The error names the file and its line.
-    pub fn read(name: &str, path: &Path, environment: &TestEnvironment) -> Result<Self, SystemFileError> {
-        let text =
-            fs::read_to_string(path).map_err(|why| SystemFileError::Unreadable { path: path.to_owned(), why })?;
-        let file = SystemFile::parse(&text).map_err(|why| SystemFileError::Invalid { path: path.to_owned(), why })?;
+    pub fn read(
+        name: &str,
+        path: &Path,
+        environment: &TestEnvironment,
+    ) -> Result<Self, SystemFileError> {
+        let text = fs::read_to_string(path)
+            .map_err(|why| SystemFileError::Unreadable { path: path.to_owned(), why })?;
+        let file = SystemFile::parse(&text)
+            .map_err(|why| SystemFileError::Invalid { path: path.to_owned(), why })?;
         let home = Path::new(".").join(path).with_file_name("");
         let environment = environment.for_system(name);
         Ok(Self { name: name.to_owned(), file, home, is_built_in: false, environment })
@@ -88,7 +93,13 @@ impl ExternalSystem {
         let (_, text) = built_in::systems().find(|(known, _)| *known == name)?;
         let file = SystemFile::parse(text).expect("a test reads it");
         let environment = environment.for_system(name);
-        Some(Self { name: name.to_owned(), file, home: environment.dir.join("files"), is_built_in: true, environment })
+        Some(Self {
+            name: name.to_owned(),
+            file,
+            home: environment.dir.join("files"),
+            is_built_in: true,
+            environment,
+        })
     }
 
     fn unpack(&self) -> anyhow::Result<()> {
@@ -106,36 +117,70 @@ impl ExternalSystem {
         let Self { file, environment, .. } = self;
         let ids: Vec<NodeId> = (1..=count as NodeId).collect();
         let servers = file.servers.map_or(count, |servers| servers.get());
-        let servers = ids.get(..servers).with_context(|| format!("it has {servers} servers: use --nodes {servers}"))?;
+        let servers = ids
+            .get(..servers)
+            .with_context(|| format!("it has {servers} servers: use --nodes {servers}"))?;
         let names = file.ports.get_ref();
-        let addresses = environment.addresses(servers, &(FIRST_PORT..).take(names.len()).collect::<Vec<_>>())?;
+        let addresses = environment
+            .addresses(servers, &(FIRST_PORT..).take(names.len()).collect::<Vec<_>>())?;
         let values_of = |node: NodeId| {
             let at = &addresses[&self.server_of(node)];
-            let ports = names.iter().zip(at).map(|(name, at)| (name.as_str(), at.port().to_string()));
-            ports.chain([("node", node.to_string()), ("address", at[0].ip().to_string())]).collect::<BTreeMap<_, _>>()
+            let ports =
+                names.iter().zip(at).map(|(name, at)| (name.as_str(), at.port().to_string()));
+            ports
+                .chain([("node", node.to_string()), ("address", at[0].ip().to_string())])
+                .collect::<BTreeMap<_, _>>()
         };
-        let peers = servers.iter().map(|node| fill(&file.peer(), &values_of(*node))).collect::<Vec<_>>().join(",");
-        let path = |path: &Path| anyhow::Ok(shell_word(&std::path::absolute(path)?.to_string_lossy()));
+        let peers = servers
+            .iter()
+            .map(|node| fill(&file.peer(), &values_of(*node)))
+            .collect::<Vec<_>>()
+            .join(",");
+        let path =
+            |path: &Path| anyhow::Ok(shell_word(&std::path::absolute(path)?.to_string_lossy()));
         create_dir(&environment.dir)?;
         let create = |id: NodeId| {
             let has_server = servers.contains(&id);
-            let storage = NodeStorage::new(environment.data_dir(id), has_server && environment.has_disks)?;
+            let storage =
+                NodeStorage::new(environment.data_dir(id), has_server && environment.has_disks)?;
             let clock = if has_server { environment.create_clock(id)? } else { None };
             let log = environment.log_file(id);
             let mut values = values_of(id);
             values.extend([("peers", peers.clone()), ("servers", servers.len().to_string())]);
-            values.extend([("data", path(&storage.data_dir)?), ("shared", path(&environment.dir)?)]);
+            values
+                .extend([("data", path(&storage.data_dir)?), ("shared", path(&environment.dir)?)]);
             values.insert("quorate", path(&environment.program)?);
             let program = |role: &str, command: &str, log, stop_signal| {
-                Program::new(format!("the {role} of node {id}"), &fill(command, &values), log, stop_signal)
+                Program::new(
+                    format!("the {role} of node {id}"),
+                    &fill(command, &values),
+                    log,
+                    stop_signal,
+                )
             };
-            let mut adapter =
-                program("adapter", file.adapter.get_ref(), log.with_extension("adapter.log"), Signal::KILL);
+            let mut adapter = program(
+                "adapter",
+                file.adapter.get_ref(),
+                log.with_extension("adapter.log"),
+                Signal::KILL,
+            );
             adapter.is_built_in = self.is_built_in;
-            let server = has_server.then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
+            let server = has_server
+                .then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
             let adapter = Arc::new(adapter);
             let abilities = file.abilities();
-            Ok((id, ExternalNode { id, adapter, server, requests: Arc::default(), abilities, storage, clock }))
+            Ok((
+                id,
+                ExternalNode {
+                    id,
+                    adapter,
+                    server,
+                    requests: Arc::default(),
+                    abilities,
+                    storage,
+                    clock,
+                },
+            ))
         };
         ids.iter().copied().map(create).collect()
     }
@@ -161,10 +206,15 @@ impl System for ExternalSystem {
 
     fn rules_out(&self, action: ActionName, has_namespaces: bool) -> Option<String> {
         match action {
-            ActionName::Kill | ActionName::Pause | ActionName::DropAnswers | ActionName::Corrupt => None,
+            ActionName::Kill
+            | ActionName::Pause
+            | ActionName::DropAnswers
+            | ActionName::Corrupt => None,
             ActionName::CutPower | ActionName::FillDisk => disk::missing(),
             ActionName::Skew => clock::library().is_none().then(|| clock::MISSING.to_owned()),
-            ActionName::Cut | ActionName::Lose => (!has_namespaces).then(|| NO_NAMESPACES.to_owned()),
+            ActionName::Cut | ActionName::Lose => {
+                (!has_namespaces).then(|| NO_NAMESPACES.to_owned())
+            }
             _ => Some(NOT_DONE.to_owned()),
         }
     }
@@ -173,7 +223,10 @@ impl System for ExternalSystem {
         let needs = self.file.needs.as_ref()?;
         // `start` reports that error.
         self.unpack().ok()?;
-        let found = run_tool(Command::new("/bin/sh").args(["-ec", &needs.check]).current_dir(&self.home), "");
+        let found = run_tool(
+            Command::new("/bin/sh").args(["-ec", &needs.check]).current_dir(&self.home),
+            "",
+        );
         found.is_err().then(|| format!("it is not installed: {}", needs.install))
     }
 
@@ -268,7 +321,11 @@ impl ExternalCluster {
 
     /// Adds a possible cause to the failure of a server.
     fn add_advice(&self, why: anyhow::Error) -> anyhow::Error {
-        if self.system.environment.clock_library.is_some() { anyhow!("{why:#}\n{FAKETIME_ADVICE}") } else { why }
+        if self.system.environment.clock_library.is_some() {
+            anyhow!("{why:#}\n{FAKETIME_ADVICE}")
+        } else {
+            why
+        }
     }
 
     /// Notes that a disk fault begins, and returns the storage that the fault hits.
@@ -283,7 +340,8 @@ impl ExternalCluster {
             ActionName::Skew => {
                 let node = self.ignores_clock.get()?;
                 Some(format!(
-                    "server {node} does not read the time through libfaketime; Go and static programs never do"
+                    "server {node} does not read the time through libfaketime; Go and static \
+                     programs never do"
                 ))
             }
             ActionName::CutPower | ActionName::FillDisk | ActionName::Corrupt => {
@@ -328,15 +386,21 @@ impl Running for ExternalCluster {
             }
         }
         self.check_programs()?;
-        let mut facts = Vec::from_iter(self.system.file.about.clone().map(|about| (ABOUT.to_owned(), about)));
+        let mut facts =
+            Vec::from_iter(self.system.file.about.clone().map(|about| (ABOUT.to_owned(), about)));
         let servers = self.servers().count();
-        facts.extend((servers < self.nodes.len()).then(|| (SERVERS.to_owned(), servers.to_string())));
-        let least = echoes.iter().min().map(|time| format!("at least {:.2} ms", time.as_secs_f64() * 1e3));
+        facts.extend(
+            (servers < self.nodes.len()).then(|| (SERVERS.to_owned(), servers.to_string())),
+        );
+        let least =
+            echoes.iter().min().map(|time| format!("at least {:.2} ms", time.as_secs_f64() * 1e3));
         facts.extend(least.map(|time| (ADAPTER_TIME.to_owned(), time)));
         let text = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         facts.extend(merged.into_iter().map(|(what, value)| (what, text(value))));
         for node in self.servers() {
-            let warning = node.exit_message().map(|message| format!("server {} is down, because {message}", node.id));
+            let warning = node
+                .exit_message()
+                .map(|message| format!("server {} is down, because {message}", node.id));
             facts.extend(warning.map(|warning| (WARNING.to_owned(), warning)));
         }
         Ok(facts)
@@ -394,7 +458,8 @@ impl Running for ExternalCluster {
 
     async fn skew(&self, node: NodeId, offset_ms: i64) -> anyhow::Result<()> {
         let node = &self.nodes[&node];
-        let (server, clock) = node.server.as_ref().zip(node.clock.as_ref()).context("it has no clock of its own")?;
+        let (server, clock) =
+            node.server.as_ref().zip(node.clock.as_ref()).context("it has no clock of its own")?;
         clock.skew(server.process().id()?, offset_ms)
     }
 
@@ -410,7 +475,8 @@ impl Running for ExternalCluster {
         let exit_message = self.nodes[&node].exit_message();
         self.kill(node).await?;
         self.nodes[&node].storage.with_disk(|disk| Ok(disk.empty()?))?;
-        Ok(exit_message.unwrap_or_else(|| "it kept running, and may not have needed more space".to_owned()))
+        Ok(exit_message
+            .unwrap_or_else(|| "it kept running, and may not have needed more space".to_owned()))
     }
 
     async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
@@ -434,7 +500,11 @@ impl Running for ExternalCluster {
         Ok(self.nodes[&node].client().view(node, deadline).await?)
     }
 
-    async fn conflicts(&self, _node: NodeId, _deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+    async fn conflicts(
+        &self,
+        _node: NodeId,
+        _deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>> {
         Ok(None)
     }
 

@@ -62,14 +62,20 @@ impl ExternalNode {
     }
 
     /// Starts server and adapter. `prepare` gives each its directory and its namespace.
-    pub fn start(&self, spawner: &ChildSpawner, prepare: impl Fn(&mut Command)) -> anyhow::Result<()> {
+    pub fn start(
+        &self,
+        spawner: &ChildSpawner,
+        prepare: impl Fn(&mut Command),
+    ) -> anyhow::Result<()> {
         let prepare_server = |command: &mut Command| {
             prepare(command);
             self.clock.iter().for_each(|clock| clock.attach(command));
         };
         self.server.iter().try_for_each(|server| server.start(spawner, prepare_server, None))?;
         let requests = self.requests.clone();
-        let answer = move |line| Envelope::parse(&line).map_or((), |message| requests.answer(&message, line));
+        let answer = move |line| {
+            Envelope::parse(&line).map_or((), |message| requests.answer(&message, line))
+        };
         self.adapter.start(spawner, &prepare, Some(Box::new(answer)))
     }
 
@@ -77,8 +83,12 @@ impl ExternalNode {
     pub async fn wait_until_ready(&self, nodes: &[NodeId], restarted: bool) -> anyhow::Result<()> {
         let client = &self.client();
         client.client.init(nodes.iter().copied().map(adapter_name).collect()).await?;
-        let ready = |deadline| client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok);
-        self.insist("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready).await.map(|IgnoredAny| ())
+        let ready = |deadline| {
+            client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok)
+        };
+        self.insist("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready)
+            .await
+            .map(|IgnoredAny| ())
     }
 
     /// Waits until a restarted node serves. The error is a [`StartFailure`] if its server exits
@@ -145,8 +155,12 @@ impl ExternalNode {
             match request(Instant::now() + ANSWER_TIMEOUT).await {
                 Ok(answer) => return Ok(answer),
                 Err(why) if Instant::now() >= deadline => {
-                    let why = format!("{kind:?} has failed for {} s. The last try: {why}", timeout.as_secs());
-                    let server = self.server.as_ref().map(|server| format!("\n{}", server.log_end()));
+                    let why = format!(
+                        "{kind:?} has failed for {} s. The last try: {why}",
+                        timeout.as_secs()
+                    );
+                    let server =
+                        self.server.as_ref().map(|server| format!("\n{}", server.log_end()));
                     bail!("{}{}", self.adapter.error(why), server.unwrap_or_default());
                 }
                 Err(_) => {}
@@ -163,11 +177,27 @@ impl ExternalNode {
         // No grant has this token, be it a number or an owner.
         let stale = || Some(i64::MAX.to_string());
         let whereis = || ("read", Operation::Whereis { name: trial(), result: None });
-        let register = || ("create", Operation::Register { name: trial(), owner: trial(), lease: None, result: None });
-        let unregister = |token| ("remove", Operation::Unregister { name: trial(), token, result: None });
+        let register = || {
+            (
+                "create",
+                Operation::Register { name: trial(), owner: trial(), lease: None, result: None },
+            )
+        };
+        let unregister =
+            |token| ("remove", Operation::Unregister { name: trial(), token, result: None });
         let members = || ("list", Operation::Members { group: trial(), result: None });
-        let join = || ("create", Operation::Join { group: trial(), member: trial(), lease: None, result: None });
-        let leave = || ("remove", Operation::Leave { group: trial(), member: trial(), token: None, result: None });
+        let join = || {
+            (
+                "create",
+                Operation::Join { group: trial(), member: trial(), lease: None, result: None },
+            )
+        };
+        let leave = || {
+            (
+                "remove",
+                Operation::Leave { group: trial(), member: trial(), token: None, result: None },
+            )
+        };
         let mut calls = Vec::new();
         if self.abilities.names {
             calls.extend([whereis(), unregister(None), register(), register(), whereis()]);
@@ -177,9 +207,11 @@ impl ExternalNode {
             calls.extend([members(), leave(), join(), join(), members(), leave()]);
         }
         for (kind, call) in calls {
-            self.insist(kind, SETUP_TIMEOUT, |deadline| client.answer(call.clone(), deadline)).await?;
+            self.insist(kind, SETUP_TIMEOUT, |deadline| client.answer(call.clone(), deadline))
+                .await?;
             if self.abilities.views {
-                self.insist("view", SETUP_TIMEOUT, |deadline| client.view(self.id, deadline)).await?;
+                self.insist("view", SETUP_TIMEOUT, |deadline| client.view(self.id, deadline))
+                    .await?;
             }
         }
         if has_leader {
@@ -194,7 +226,9 @@ impl ExternalNode {
             leads: bool,
         }
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        self.client().request(json!({"type": "leader"}), deadline, |LeaderOk { leads }| Ok(leads)).await
+        self.client()
+            .request(json!({"type": "leader"}), deadline, |LeaderOk { leads }| Ok(leads))
+            .await
     }
 
     /// Returns the median time of a request that the adapter answers without its server. An error:
@@ -208,8 +242,11 @@ impl ExternalNode {
                 Ok(IgnoredAny) | Err(RequestError::Answered { .. }) => times.push(began.elapsed()),
                 Err(why) => {
                     self.adapter.check()?;
-                    let advice = "Answer unknown requests with error 10, and let no request wait for another";
-                    return Err(self.adapter.error(format!("it does not answer \"echo\" ({why}). {advice}")));
+                    let advice = "Answer unknown requests with error 10, and let no request wait \
+                        for another";
+                    return Err(self
+                        .adapter
+                        .error(format!("it does not answer \"echo\" ({why}). {advice}")));
                 }
             }
         }
@@ -225,7 +262,10 @@ impl ExternalNode {
         }
         let client = self.client();
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        client.request(json!({"type": "facts"}), deadline, |FactsOk { facts }| Ok(facts)).await.unwrap_or_default()
+        client
+            .request(json!({"type": "facts"}), deadline, |FactsOk { facts }| Ok(facts))
+            .await
+            .unwrap_or_default()
     }
 }
 

@@ -24,7 +24,9 @@ pub struct NodeStorage {
 
 impl NodeStorage {
     pub fn new(root: PathBuf, has_disk: bool) -> anyhow::Result<Self> {
-        let disk = has_disk.then(|| NodeDisk::with_size(&root, FileSystem::Ext4, DISK_BYTES)).transpose()?;
+        let disk = has_disk
+            .then(|| NodeDisk::with_size(&root, FileSystem::Ext4, DISK_BYTES))
+            .transpose()?;
         // The root of a file system is not empty, which programs such as `initdb` reject.
         let data_dir = if has_disk { root.join("data") } else { root.clone() };
         create_dir(&data_dir)?;
@@ -32,7 +34,10 @@ impl NodeStorage {
     }
 
     /// Runs a blocking function on the disk, if there is one.
-    pub fn with_disk(&self, work: impl FnOnce(&NodeDisk) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    pub fn with_disk(
+        &self,
+        work: impl FnOnce(&NodeDisk) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         self.disk.as_ref().map_or(Ok(()), |disk| tokio::task::block_in_place(|| work(disk)))
     }
 

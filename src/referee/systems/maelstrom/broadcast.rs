@@ -27,10 +27,16 @@ pub type SentMessages = Arc<Mutex<BTreeMap<u64, String>>>;
 pub fn topology(nodes: &[NodeId]) -> Value {
     let width = (nodes.len() as f64).sqrt().ceil() as u64;
     let neighbours = |node: NodeId| {
-        let distance = |(a, b): (u64, u64)| (a / width).abs_diff(b / width) + (a % width).abs_diff(b % width);
-        nodes.iter().filter(|other| distance((node - 1, *other - 1)) == 1).map(|other| node_name(*other)).collect()
+        let distance =
+            |(a, b): (u64, u64)| (a / width).abs_diff(b / width) + (a % width).abs_diff(b % width);
+        nodes
+            .iter()
+            .filter(|other| distance((node - 1, *other - 1)) == 1)
+            .map(|other| node_name(*other))
+            .collect()
     };
-    let grid: BTreeMap<String, Vec<String>> = nodes.iter().map(|node| (node_name(*node), neighbours(*node))).collect();
+    let grid: BTreeMap<String, Vec<String>> =
+        nodes.iter().map(|node| (node_name(*node), neighbours(*node))).collect();
     json!({"type": "topology", "topology": grid})
 }
 
@@ -41,7 +47,10 @@ pub struct BroadcastClient {
 
 impl BroadcastClient {
     /// Returns the members of all groups that the node shows.
-    pub async fn groups(&self, deadline: Instant) -> CallResult<BTreeMap<String, BTreeSet<String>>> {
+    pub async fn groups(
+        &self,
+        deadline: Instant,
+    ) -> CallResult<BTreeMap<String, BTreeSet<String>>> {
         let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
         for (group, member) in self.read(deadline).await? {
             groups.entry(group).or_default().insert(member);
@@ -69,18 +78,30 @@ impl BroadcastClient {
     async fn answer(&self, mut operation: Operation, deadline: Instant) -> CallResult<Operation> {
         match &mut operation {
             Operation::Join { group, member, result, .. } => {
-                let number = member.strip_prefix(MESSAGE_PREFIX).and_then(|number| number.parse::<u64>().ok());
-                let number = number.ok_or_else(|| CallError::NotApplied(format!("{member} is not a message")))?;
+                let number = member
+                    .strip_prefix(MESSAGE_PREFIX)
+                    .and_then(|number| number.parse::<u64>().ok());
+                let number = number
+                    .ok_or_else(|| CallError::NotApplied(format!("{member} is not a message")))?;
                 lock(&self.sent).insert(number, group.clone());
-                self.client.request::<IgnoredAny>(json!({"type": "broadcast", "message": number}), deadline).await?;
+                self.client
+                    .request::<IgnoredAny>(
+                        json!({"type": "broadcast", "message": number}),
+                        deadline,
+                    )
+                    .await?;
                 let token = member.clone();
                 *result = Some(JoinResult { token, new: true, no_lease: false, revision: None });
             }
             Operation::Members { group, result } => {
                 let all = self.read(deadline).await?.into_iter();
-                *result = Some(members_result(all.filter(|(of, _)| of == group).map(|(_, member)| member)));
+                *result = Some(members_result(
+                    all.filter(|(of, _)| of == group).map(|(_, member)| member),
+                ));
             }
-            _ => return Err(CallError::NotApplied("broadcast has only joins and lists".to_owned())),
+            _ => {
+                return Err(CallError::NotApplied("broadcast has only joins and lists".to_owned()));
+            }
         }
         Ok(operation)
     }

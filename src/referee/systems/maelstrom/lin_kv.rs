@@ -46,24 +46,41 @@ impl KvClient {
 
         match &mut operation {
             Operation::Read { key, result } => {
-                *result = Some(match self.0.request(json!({"type": "read", "key": key}), deadline).await {
-                    Ok(ReadOk { value }) => value.map_or(ReadResult::Missing, ReadResult::Value),
-                    Err(RequestError::Answered { code: NO_SUCH_KEY, .. }) => ReadResult::Missing,
-                    Err(why) => return Err(why.into()),
-                });
+                *result = Some(
+                    match self.0.request(json!({"type": "read", "key": key}), deadline).await {
+                        Ok(ReadOk { value }) => {
+                            value.map_or(ReadResult::Missing, ReadResult::Value)
+                        }
+                        Err(RequestError::Answered { code: NO_SUCH_KEY, .. }) => {
+                            ReadResult::Missing
+                        }
+                        Err(why) => return Err(why.into()),
+                    },
+                );
             }
             Operation::Write { key, value } => {
-                self.0.request::<IgnoredAny>(json!({"type": "write", "key": key, "value": value}), deadline).await?;
+                self.0
+                    .request::<IgnoredAny>(
+                        json!({"type": "write", "key": key, "value": value}),
+                        deadline,
+                    )
+                    .await?;
             }
             Operation::Cas { key, from, to, result } => {
                 let request = json!({"type": "cas", "key": key, "from": from, "to": to});
                 *result = Some(match self.0.request(request, deadline).await {
                     Ok(IgnoredAny) => CasResult::Swapped,
-                    Err(RequestError::Answered { code: OTHER_VALUE | NO_SUCH_KEY, .. }) => CasResult::Mismatch,
+                    Err(RequestError::Answered { code: OTHER_VALUE | NO_SUCH_KEY, .. }) => {
+                        CasResult::Mismatch
+                    }
                     Err(why) => return Err(why.into()),
                 });
             }
-            _ => return Err(CallError::NotApplied("lin-kv has only read, write and cas".to_owned())),
+            _ => {
+                return Err(CallError::NotApplied(
+                    "lin-kv has only read, write and cas".to_owned(),
+                ));
+            }
         }
         Ok(operation)
     }

@@ -31,7 +31,9 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
 use crate::run::history::{Conflict, View};
-use crate::run::system::{ABOUT, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient, WARNING};
+use crate::run::system::{
+    ABOUT, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient, WARNING,
+};
 
 /// Clients on each node for `lin-kv`: enough that some are free while others time out.
 const LIN_KV_CLIENTS: usize = 20;
@@ -48,7 +50,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const SILENCE: Duration = Duration::from_secs(5);
 /// The placeholder in a command by which a node declares that it can be killed and restarted.
 const DATA: &str = "{data}";
-const NO_DATA: &str = "its command has no {data}, the placeholder for a directory that survives a kill";
+const NO_DATA: &str =
+    "its command has no {data}, the placeholder for a directory that survives a kill";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaelstromWorkload {
@@ -72,7 +75,9 @@ impl System for Maelstrom {
 
     fn promises(&self) -> Promises {
         match self.workload {
-            MaelstromWorkload::LinKv => Promises { converges: false, leader_only: true, ..Promises::LINEARIZABLE },
+            MaelstromWorkload::LinKv => {
+                Promises { converges: false, leader_only: true, ..Promises::LINEARIZABLE }
+            }
             MaelstromWorkload::Broadcast => Promises { converges: true, ..Promises::NONE },
         }
     }
@@ -147,7 +152,11 @@ impl Maelstrom {
 
 fn cannot(command: &str, action: ActionName) -> Option<String> {
     match action {
-        ActionName::Cut | ActionName::Lose | ActionName::Delay | ActionName::DropAnswers | ActionName::Pause => None,
+        ActionName::Cut
+        | ActionName::Lose
+        | ActionName::Delay
+        | ActionName::DropAnswers
+        | ActionName::Pause => None,
         ActionName::Kill => (!command.contains(DATA)).then(|| NO_DATA.to_owned()),
         _ => Some(NOT_DONE.to_owned()),
     }
@@ -177,7 +186,10 @@ impl MaelstromCluster {
         try_join_all(self.nodes().into_iter().map(|node| self.send_topology(node))).await?;
         if self.workload == MaelstromWorkload::LinKv {
             // One node is enough, because followers need not forward requests.
-            select_ok(self.nodes().into_iter().map(|node| Box::pin(self.wait_until_writable(node)))).await?;
+            select_ok(
+                self.nodes().into_iter().map(|node| Box::pin(self.wait_until_writable(node))),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -199,10 +211,14 @@ impl MaelstromCluster {
     }
 
     async fn wait_until_writable(&self, node: NodeId) -> anyhow::Result<()> {
-        self.kv_client(node).wait_until_writable(Instant::now() + START_TIMEOUT).await.map_err(|why| {
-            let advice = "It needs write, read and cas; a node for broadcast goes after maelstrom-broadcast:";
-            self.router.nodes[&node].error(format!("no node acknowledges a write ({why}). {advice}"))
-        })
+        self.kv_client(node).wait_until_writable(Instant::now() + START_TIMEOUT).await.map_err(
+            |why| {
+                let advice = "It needs write, read and cas; a node for broadcast goes after \
+                    maelstrom-broadcast:";
+                self.router.nodes[&node]
+                    .error(format!("no node acknowledges a write ({why}). {advice}"))
+            },
+        )
     }
 }
 
@@ -233,13 +249,21 @@ impl Running for MaelstromCluster {
 
     async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
         let mut facts = vec![("program", self.command.clone())];
-        facts.push((crate::run::system::MAELSTROM_NAMES, "n0 is node 1 in the history and the schedule".to_owned()));
+        facts.push((
+            crate::run::system::MAELSTROM_NAMES,
+            "n0 is node 1 in the history and the schedule".to_owned(),
+        ));
         facts.push(("its links are cut", "by the referee, which passes each line on".to_owned()));
         match self.workload {
-            MaelstromWorkload::Broadcast => facts.push((ABOUT, "a node for Maelstrom's broadcast".to_owned())),
+            MaelstromWorkload::Broadcast => {
+                facts.push((ABOUT, "a node for Maelstrom's broadcast".to_owned()))
+            }
             MaelstromWorkload::LinKv => facts.extend([
                 (ABOUT, "a node for Maelstrom's lin-kv".to_owned()),
-                ("leader", "a guess: the node that last exchanged messages with a majority".to_owned()),
+                (
+                    "leader",
+                    "a guess: the node that last exchanged messages with a majority".to_owned(),
+                ),
             ]),
         }
         facts.push(match lock(&self.router.trace).flush() {
@@ -250,7 +274,8 @@ impl Running for MaelstromCluster {
             program.check()?;
             let silence = self.router.silence(*node);
             if silence >= SILENCE {
-                let why = format!("it has been silent for the last {} s of the run", silence.as_secs());
+                let why =
+                    format!("it has been silent for the last {} s of the run", silence.as_secs());
                 facts.push((WARNING, program.error(why).to_string()));
             }
         }
@@ -302,7 +327,11 @@ impl Running for MaelstromCluster {
         Ok(View { node, names: BTreeMap::new(), groups, leader: None })
     }
 
-    async fn conflicts(&self, _node: NodeId, _deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+    async fn conflicts(
+        &self,
+        _node: NodeId,
+        _deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>> {
         Ok(None)
     }
 

@@ -90,7 +90,11 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
-    pub async fn request<T: DeserializeOwned>(&self, body: Value, deadline: Instant) -> Result<T, RequestError> {
+    pub async fn request<T: DeserializeOwned>(
+        &self,
+        body: Value,
+        deadline: Instant,
+    ) -> Result<T, RequestError> {
         if lock(&self.router.kills).down.contains(&self.node) {
             return Err(RequestError::NotSent);
         }
@@ -147,7 +151,9 @@ impl LineRouter {
     pub fn route(self: Arc<Self>, from: NodeId, line: OutputLine) {
         let Some(message) = Envelope::parse(&line) else { return };
         lock(&self.traffic).printed.insert(from, Instant::now());
-        let number = |prefix| message.dest.strip_prefix(prefix).and_then(|number| number.parse::<usize>().ok());
+        let number = |prefix| {
+            message.dest.strip_prefix(prefix).and_then(|number| number.parse::<usize>().ok())
+        };
         if let Some(to) = number('n').and_then(|index| self.nodes.keys().nth(index)) {
             self.send((from, *to), message);
         } else if number('c').is_some() {
@@ -156,12 +162,15 @@ impl LineRouter {
             self.serve(from, &message);
         } else {
             let last = node_name(self.nodes.len() as NodeId);
-            line.reject(format!("has an unknown dest. There are n0 to {last}, clients, and the service {SERVICE}:"));
+            line.reject(format!(
+                "has an unknown dest. There are n0 to {last}, clients, and the service {SERVICE}:"
+            ));
         }
     }
 
     fn send(self: &Arc<Self>, link: DirectedLink, envelope: Envelope) {
-        let bytes = MESSAGE_BYTES + envelope.src.len() + envelope.dest.len() + envelope.body.get().len();
+        let bytes =
+            MESSAGE_BYTES + envelope.src.len() + envelope.dest.len() + envelope.body.get().len();
         let memory = self.memory.clone().try_acquire_many_owned(bytes as u32).ok();
         let message = MessageInFlight { link, sent: Instant::now(), envelope, memory };
         lock(&self.traffic).sent.insert(link, message.sent);
@@ -188,7 +197,11 @@ impl LineRouter {
         let links = lock(&self.links);
         if links.cut.contains(&message.link) {
             Some(MessageFate::Partitioned)
-        } else if links.loss.get(&message.link).is_some_and(|percent| rand::random_range(0..100) < *percent) {
+        } else if links
+            .loss
+            .get(&message.link)
+            .is_some_and(|percent| rand::random_range(0..100) < *percent)
+        {
             Some(MessageFate::Lost)
         } else {
             message.memory.is_none().then_some(MessageFate::Overflow)
@@ -198,7 +211,8 @@ impl LineRouter {
     fn deliver(&self, mut message: MessageInFlight) {
         let (from, to) = message.link;
         let kills = lock(&self.kills);
-        let was_killed = |node| kills.latest.get(&node).is_some_and(|killed| *killed >= message.sent);
+        let was_killed =
+            |node| kills.latest.get(&node).is_some_and(|killed| *killed >= message.sent);
         let fate = if kills.down.contains(&to) || was_killed(from) || was_killed(to) {
             MessageFate::Killed
         } else if message.envelope.send_to(&self.nodes[&to]) {
@@ -212,13 +226,21 @@ impl LineRouter {
 
     fn record(&self, message: MessageInFlight, fate: MessageFate) {
         let (from, to) = message.link;
-        lock(&self.trace).record(message.sent, fate, node_name(from), node_name(to), message.envelope.body);
+        lock(&self.trace).record(
+            message.sent,
+            fate,
+            node_name(from),
+            node_name(to),
+            message.envelope.body,
+        );
     }
 
     /// Returns the peers to which a node's links are not cut in either direction.
     pub fn reached(&self, node: NodeId) -> BTreeSet<NodeId> {
         let cut = &lock(&self.links).cut;
-        let passes = |peer: &NodeId| *peer != node && !cut.contains(&(node, *peer)) && !cut.contains(&(*peer, node));
+        let passes = |peer: &NodeId| {
+            *peer != node && !cut.contains(&(node, *peer)) && !cut.contains(&(*peer, node))
+        };
         self.nodes.keys().copied().filter(passes).collect()
     }
 
@@ -228,7 +250,9 @@ impl LineRouter {
     fn guess_leader(&self) -> Option<NodeId> {
         let traffic = lock(&self.traffic);
         // Returns the latest time since which this many of the links have carried a message.
-        let since = |count: usize, times: &BTreeMap<DirectedLink, Instant>, wanted: &dyn Fn(DirectedLink) -> bool| {
+        let since = |count: usize,
+                     times: &BTreeMap<DirectedLink, Instant>,
+                     wanted: &dyn Fn(DirectedLink) -> bool| {
             let links = times.iter().filter(|(link, _)| link.0 != link.1 && wanted(**link));
             let mut times: Vec<Instant> = links.map(|(_, at)| *at).collect();
             times.sort_unstable();
@@ -262,8 +286,13 @@ impl LineRouter {
 
 /// Returns an exponentially distributed delay with this mean, or a longer one for a straggler.
 fn random_delay(mean_ms: u32) -> Duration {
-    let usual = Duration::from_millis(mean_ms.into()).mul_f64((1.0 - rand::random::<f64>()).ln().abs());
-    if rand::random_bool(STRAGGLER_SHARE) { usual + STRAGGLER_DELAY.mul_f64(rand::random()) } else { usual }
+    let usual =
+        Duration::from_millis(mean_ms.into()).mul_f64((1.0 - rand::random::<f64>()).ln().abs());
+    if rand::random_bool(STRAGGLER_SHARE) {
+        usual + STRAGGLER_DELAY.mul_f64(rand::random())
+    } else {
+        usual
+    }
 }
 
 fn apply(table: &mut HashMap<String, Value>, request: &Value) -> Value {

@@ -64,7 +64,14 @@ impl MessageTrace {
         self.write_lines();
     }
 
-    pub fn record(&mut self, sent: Instant, fate: MessageFate, src: String, dest: String, mut body: Box<RawValue>) {
+    pub fn record(
+        &mut self,
+        sent: Instant,
+        fate: MessageFate,
+        src: String,
+        dest: String,
+        mut body: Box<RawValue>,
+    ) {
         self.count += 1;
         self.bytes += LINE_BYTES + body.get().len().min(BODY_BYTES_MAX);
         if self.bytes > FILE_BYTES_MAX {
@@ -81,11 +88,15 @@ impl MessageTrace {
 
     fn write_lines(&mut self) {
         let Some(epoch) = self.epoch else { return };
-        let seconds = |at: Instant| ((at - epoch).as_micros() as f64 - (epoch - at).as_micros() as f64) / 1e6;
+        let seconds =
+            |at: Instant| ((at - epoch).as_micros() as f64 - (epoch - at).as_micros() as f64) / 1e6;
         for TraceLine { sent, ended, fate, src, dest, body } in self.unwritten.drain(..) {
             let Ok(file) = &mut self.file else { return };
-            let line = TraceLine { sent: seconds(sent), ended: seconds(ended), fate, src, dest, body };
-            if let Err(error) = writeln!(file, "{}", serde_json::to_string(&line).expect("a message is JSON")) {
+            let line =
+                TraceLine { sent: seconds(sent), ended: seconds(ended), fate, src, dest, body };
+            if let Err(error) =
+                writeln!(file, "{}", serde_json::to_string(&line).expect("a message is JSON"))
+            {
                 self.file = Err(error);
             }
         }
@@ -94,7 +105,11 @@ impl MessageTrace {
     /// Flushes the file, and describes it for the report. The error says why it is incomplete.
     pub fn flush(&mut self) -> Result<String, String> {
         let incomplete = |error: &io::Error| format!("{TRACE_FILE} is incomplete: {error}");
-        self.file.as_mut().map_err(|error| incomplete(error))?.flush().map_err(|error| incomplete(&error))?;
+        self.file
+            .as_mut()
+            .map_err(|error| incomplete(error))?
+            .flush()
+            .map_err(|error| incomplete(&error))?;
         if self.bytes > FILE_BYTES_MAX {
             return Err(format!(
                 "{TRACE_FILE} has only the first {} MiB of {} messages",

@@ -9,16 +9,17 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group, Holder, LeaseId, Meta,
-    Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, RecordId, Refusal, Reply, Revision, Token,
+    Action, Answer, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group,
+    Holder, LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, RecordId, Refusal,
+    Reply, Revision, Token,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::run::history::{
-    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MISFIT, MembersResult, Operation,
-    RegisterResult, View, WhereisResult,
+    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MISFIT, MembersResult,
+    Operation, RegisterResult, View, WhereisResult,
 };
 use crate::run::system::{Completion, SystemClient};
 use crate::systems::calls::members_result;
@@ -44,16 +45,28 @@ impl RegistryClient {
         Self { caller, mode, guarantees }
     }
 
-    async fn command(&self, operation: &Operation, action: Action, options: &CallOptions) -> Completion {
+    async fn command(
+        &self,
+        operation: &Operation,
+        action: Action,
+        options: &CallOptions,
+    ) -> Completion {
         match self.caller.call(Call::execute(self.mode, &action), options).await {
             Ok(reply) => to_completion(operation, &reply),
             Err(error) => without_outcome(error),
         }
     }
 
-    async fn query(&self, operation: &Operation, query: Query, options: &CallOptions) -> Completion {
+    async fn query(
+        &self,
+        operation: &Operation,
+        query: Query,
+        options: &CallOptions,
+    ) -> Completion {
         match self.caller.call(Call::query(self.mode, &query), options).await {
-            Ok(Reply { value: Answer::Entries { entries, next: Some(_) }, .. }) if entries.len() == PAGE_LIMIT_MAX => {
+            Ok(Reply { value: Answer::Entries { entries, next: Some(_) }, .. })
+                if entries.len() == PAGE_LIMIT_MAX =>
+            {
                 Completion::Fail("the group has more members than one page holds".to_owned())
             }
             Ok(reply) => match with_answer(operation, &reply) {
@@ -71,7 +84,11 @@ impl RegistryClient {
             // Nothing was sent.
             (Err(why), _) | (_, Err(why)) => return Completion::Fail(why.to_string()),
         };
-        let result = match self.caller.call(Call::keep_alive(self.mode, &id, &[], &records), options).await {
+        let result = match self
+            .caller
+            .call(Call::keep_alive(self.mode, &id, &[], &records), options)
+            .await
+        {
             Ok(Ok(reply)) => KeepAliveResult::Alive {
                 lost: reply.lost.into_iter().map(to_conflict).collect(),
                 digest: Some(reply.digest.to_string()),
@@ -81,15 +98,22 @@ impl RegistryClient {
             Ok(Err(other)) => return Completion::Info(misfit(other)),
             Err(error) => return without_outcome(error),
         };
-        Completion::Ok(Operation::KeepAlive { lease: lease.to_owned(), seen: seen.to_vec(), result: Some(result) })
+        Completion::Ok(Operation::KeepAlive {
+            lease: lease.to_owned(),
+            seen: seen.to_vec(),
+            result: Some(result),
+        })
     }
 }
 
 fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
     // A strange outcome does not prove that nothing was done.
-    let Some(answered) = with_outcome(operation, reply) else { return Completion::Info(misfit(&reply.value)) };
+    let Some(answered) = with_outcome(operation, reply) else {
+        return Completion::Info(misfit(&reply.value));
+    };
     // Such a command wrote nothing that others could confirm, so it always has one ack.
-    let wrote_nothing = matches!(reply.value, Outcome::Refused(_) | Outcome::Ended(EndTime::Before));
+    let wrote_nothing =
+        matches!(reply.value, Outcome::Refused(_) | Outcome::Ended(EndTime::Before));
     match reply.provenance.acks {
         // Too few nodes have the write, and those that have it keep it (protocol A8).
         Some((have, wanted)) if have < wanted && !wrote_nothing => {
@@ -134,9 +158,10 @@ fn is_about(outcome: &Outcome, operation: &Operation) -> bool {
             Outcome::Granted { entry, .. } | Outcome::Held { entry },
             Operation::Register { name, owner, .. } | Operation::Renew { name, owner, .. },
         ) => has_name(entry, name) && entry.holder_text() == owner,
-        (Outcome::Granted { entry, .. } | Outcome::Held { entry }, Operation::Join { group, member, .. }) => {
-            has_group(entry, group) && entry.holder_text() == member
-        }
+        (
+            Outcome::Granted { entry, .. } | Outcome::Held { entry },
+            Operation::Join { group, member, .. },
+        ) => has_group(entry, group) && entry.holder_text() == member,
         (
             Outcome::Refused(Refusal::NameTaken { current }),
             Operation::Register { name, .. } | Operation::Renew { name, .. },
@@ -181,15 +206,21 @@ enum Request {
 
 /// Translates a call into the registry's command or query.
 fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
-    let token = |token: &Option<String>| token.as_deref().map(|token| Token::parse(mode, token)).transpose();
+    let token = |token: &Option<String>| {
+        token.as_deref().map(|token| Token::parse(mode, token)).transpose()
+    };
     let lease = |lease: &Option<String>| lease.as_deref().map(str::parse::<LeaseId>).transpose();
     let register = |name: &str, owner: &str, under: &Option<String>, condition: Condition| {
         let name = name.parse()?;
         let owner = owner.parse()?;
-        anyhow::Ok(Action::register(name, owner, Meta::empty(), lease(under)?).with_condition(condition))
+        anyhow::Ok(
+            Action::register(name, owner, Meta::empty(), lease(under)?).with_condition(condition),
+        )
     };
     Ok(Request::Command(match operation {
-        Operation::Register { name, owner, lease, .. } => register(name, owner, lease, Condition::Free)?,
+        Operation::Register { name, owner, lease, .. } => {
+            register(name, owner, lease, Condition::Free)?
+        }
         Operation::Renew { name, owner, lease, token, .. } => {
             register(name, owner, lease, Condition::Token(Token::parse(mode, token)?))?
         }
@@ -197,7 +228,9 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
             Action::CreateLease { lease: Some(lease.parse()?), ttl_ms: *ttl_ms, credential: None }
         }
         Operation::Revoke { lease, .. } => Action::RevokeLease { lease: lease.parse()?, by: None },
-        Operation::Unregister { name, token: of, .. } => Action::Unregister { name: name.parse()?, token: token(of)? },
+        Operation::Unregister { name, token: of, .. } => {
+            Action::Unregister { name: name.parse()?, token: token(of)? }
+        }
         Operation::Join { group, member, lease: under, .. } => {
             let group = group.parse()?;
             let member = member.parse()?;
@@ -237,14 +270,23 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
     let mut operation = operation.clone();
     let outcome = &reply.value;
     match &mut operation {
-        Operation::Register { result, .. } | Operation::Renew { result, .. } => *result = Some(registered(outcome)?),
-        Operation::Unregister { result, .. } | Operation::Leave { result, .. } => *result = Some(ended(outcome)?),
+        Operation::Register { result, .. } | Operation::Renew { result, .. } => {
+            *result = Some(registered(outcome)?)
+        }
+        Operation::Unregister { result, .. } | Operation::Leave { result, .. } => {
+            *result = Some(ended(outcome)?)
+        }
         Operation::Revoke { result, .. } => *result = Some(revoked(outcome)?),
         Operation::CreateLease { result, .. } => {
             *result = Some(match outcome {
                 Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => CreateLeaseResult::Made,
-                Outcome::Refused(Refusal::LeaseTaken | Refusal::LeaseExpired) => CreateLeaseResult::Refused,
-                Outcome::Refused(_) | Outcome::Ended(_) | Outcome::Granted { .. } | Outcome::Held { .. } => {
+                Outcome::Refused(Refusal::LeaseTaken | Refusal::LeaseExpired) => {
+                    CreateLeaseResult::Refused
+                }
+                Outcome::Refused(_)
+                | Outcome::Ended(_)
+                | Outcome::Granted { .. }
+                | Outcome::Held { .. } => {
                     return None;
                 }
             });
@@ -253,12 +295,18 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
             let (token, new, no_lease) = match outcome {
                 Outcome::Granted { entry, .. } => (entry.token.to_string(), true, false),
                 Outcome::Held { entry } => (entry.token.to_string(), false, false),
-                Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown) => (String::new(), false, true),
-                Outcome::Refused(_) | Outcome::Ended(_) | Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+                Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown) => {
+                    (String::new(), false, true)
+                }
+                Outcome::Refused(_)
+                | Outcome::Ended(_)
+                | Outcome::LeaseCreated { .. }
+                | Outcome::LeaseHeld { .. } => {
                     return None;
                 }
             };
-            *result = Some(JoinResult { token, new, no_lease, revision: cp_revision(&reply.revision) });
+            *result =
+                Some(JoinResult { token, new, no_lease, revision: cp_revision(&reply.revision) });
         }
         _ => return None,
     }
@@ -267,14 +315,20 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
 
 fn registered(outcome: &Outcome) -> Option<RegisterResult> {
     Some(match outcome {
-        Outcome::Granted { entry, .. } => RegisterResult::Granted { token: entry.token.to_string() },
-        Outcome::Held { entry } => RegisterResult::Held { token: entry.token.to_string() },
-        Outcome::Refused(Refusal::NameTaken { current }) => {
-            RegisterResult::Taken { owner: current.holder_text().to_owned(), token: current.token.to_string() }
+        Outcome::Granted { entry, .. } => {
+            RegisterResult::Granted { token: entry.token.to_string() }
         }
+        Outcome::Held { entry } => RegisterResult::Held { token: entry.token.to_string() },
+        Outcome::Refused(Refusal::NameTaken { current }) => RegisterResult::Taken {
+            owner: current.holder_text().to_owned(),
+            token: current.token.to_string(),
+        },
         Outcome::Refused(Refusal::TokenStale { .. }) => RegisterResult::Stale,
         Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown) => RegisterResult::NoLease,
-        Outcome::Refused(_) | Outcome::Ended(_) | Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+        Outcome::Refused(_)
+        | Outcome::Ended(_)
+        | Outcome::LeaseCreated { .. }
+        | Outcome::LeaseHeld { .. } => {
             return None;
         }
     })
@@ -283,7 +337,9 @@ fn registered(outcome: &Outcome) -> Option<RegisterResult> {
 fn revoked(outcome: &Outcome) -> Option<EndResult> {
     match outcome {
         Outcome::Ended(EndTime::Now) => Some(EndResult::Now),
-        Outcome::Ended(EndTime::Before) | Outcome::Refused(Refusal::LeaseExpired) => Some(EndResult::Before),
+        Outcome::Ended(EndTime::Before) | Outcome::Refused(Refusal::LeaseExpired) => {
+            Some(EndResult::Before)
+        }
         Outcome::Refused(Refusal::LeaseUnknown) => Some(EndResult::Absent),
         Outcome::Refused(_)
         | Outcome::Granted { .. }
@@ -342,7 +398,12 @@ fn whole_page(after: Option<String>) -> Page {
 }
 
 /// Reads everything that one node knows, one list after the other.
-pub async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
+pub async fn read_view(
+    caller: &Caller,
+    mode: Mode,
+    node: NodeId,
+    deadline: Instant,
+) -> anyhow::Result<View> {
     let reader = Reader { caller, mode, deadline };
     let mut names = BTreeMap::new();
     for entry in reader.entries(|page| Query::Names { page }).await? {
@@ -357,11 +418,17 @@ pub async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadline: Inst
         if let Some(stranger) = members.iter().find(|entry| !has_group(entry, group.as_str())) {
             bail!(misfit(stranger));
         }
-        let members = members.iter().map(|entry| entry.holder_text().to_owned()).collect::<BTreeSet<_>>();
+        let members =
+            members.iter().map(|entry| entry.holder_text().to_owned()).collect::<BTreeSet<_>>();
         groups.insert(group.clone().into(), members);
     }
     let leader = match mode {
-        Mode::Cp => caller.call(Call::cluster(), &CallOptions::with_timeout(time_left(deadline)?)).await?.leader,
+        Mode::Cp => {
+            caller
+                .call(Call::cluster(), &CallOptions::with_timeout(time_left(deadline)?))
+                .await?
+                .leader
+        }
         Mode::Ap => None,
     };
     Ok(View { node, names, groups, leader })
@@ -373,7 +440,10 @@ pub async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow::Resul
     let mut after = None;
     loop {
         let page = caller
-            .call(Call::conflicts(after.as_deref(), PAGE_LIMIT_MAX), &CallOptions::with_timeout(time_left(deadline)?))
+            .call(
+                Call::conflicts(after.as_deref(), PAGE_LIMIT_MAX),
+                &CallOptions::with_timeout(time_left(deadline)?),
+            )
             .await?;
         records.extend(page.conflicts.into_iter().map(|record| Conflict {
             id: record.id,
@@ -407,7 +477,8 @@ impl Reader<'_> {
         let mut all = Vec::new();
         let mut after = None;
         loop {
-            let Answer::Entries { entries, next } = self.query(query(whole_page(after))).await? else {
+            let Answer::Entries { entries, next } = self.query(query(whole_page(after))).await?
+            else {
                 bail!("the answer is no list of entries");
             };
             all.extend(entries);
@@ -422,7 +493,9 @@ impl Reader<'_> {
         let mut all = Vec::new();
         let mut after = None;
         loop {
-            let Answer::Groups { groups, next } = self.query(Query::Groups { page: whole_page(after) }).await? else {
+            let Answer::Groups { groups, next } =
+                self.query(Query::Groups { page: whole_page(after) }).await?
+            else {
                 bail!("the answer is no list of groups");
             };
             all.extend(groups.into_iter().map(|count| count.group));
@@ -439,7 +512,8 @@ impl Reader<'_> {
             Mode::Ap => Consistency::Local,
         };
         let timeout = time_left(self.deadline)?;
-        let options = CallOptions { timeout, consistency: Some(consistency), ..CallOptions::default() };
+        let options =
+            CallOptions { timeout, consistency: Some(consistency), ..CallOptions::default() };
         let reply = self.caller.call(Call::query(self.mode, &query), &options).await;
         Ok(reply.map_err(|cause| anyhow!(describe(cause)))?.value)
     }
@@ -447,7 +521,10 @@ impl Reader<'_> {
 
 /// Returns the time until a deadline, or an error if it has passed.
 fn time_left(deadline: Instant) -> anyhow::Result<Duration> {
-    deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()).context("timed out")
+    deadline
+        .checked_duration_since(Instant::now())
+        .filter(|left| !left.is_zero())
+        .context("timed out")
 }
 
 #[cfg(test)]
@@ -457,30 +534,52 @@ mod tests {
     use super::*;
 
     fn register(name: &str, owner: &str) -> Operation {
-        Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result: None }
+        Operation::Register {
+            name: name.to_owned(),
+            owner: owner.to_owned(),
+            lease: None,
+            result: None,
+        }
     }
 
     /// Returns alice's entry for the name `job`.
     fn entry() -> Entry {
-        let body = br#"{"name":"job","owner":"alice","meta":{},"lease":null,"token":"1","revision":"1","node":1,
-            "registered_at":"2026-12-17T11:17:04.102Z"}"#;
+        let body = br#"{"name":"job","owner":"alice","meta":{},"lease":null,"token":"1",
+            "revision":"1","node":1,"registered_at":"2026-12-17T11:17:04.102Z"}"#;
         let query = Query::Whereis { name: "job".parse().unwrap(), token: None };
-        let Ok(Answer::Entry(entry)) = read::answer(Mode::Cp, &query, body) else { panic!("no entry") };
+        let Ok(Answer::Entry(entry)) = read::answer(Mode::Cp, &query, body) else {
+            panic!("no entry")
+        };
         entry
     }
 
     fn reply<T>(value: T, acks: Option<(usize, usize)>) -> Reply<T> {
-        Reply { value, revision: Revision::Cp(1), provenance: Provenance { acks, ..Provenance::default() } }
+        Reply {
+            value,
+            revision: Revision::Cp(1),
+            provenance: Provenance { acks, ..Provenance::default() },
+        }
     }
 
     #[test]
     fn too_few_acks_make_a_write_unknown_but_not_a_refusal() {
-        let with_one_ack = |operation, outcome| to_completion(&operation, &reply(outcome, Some((1, 2))));
-        let unregister = || Operation::Unregister { name: "job".to_owned(), token: Some("1".to_owned()), result: None };
+        let with_one_ack =
+            |operation, outcome| to_completion(&operation, &reply(outcome, Some((1, 2))));
+        let unregister = || Operation::Unregister {
+            name: "job".to_owned(),
+            token: Some("1".to_owned()),
+            result: None,
+        };
         let taken = Outcome::Refused(Refusal::NameTaken { current: entry() });
         assert!(matches!(with_one_ack(register("job", "bob"), taken), Completion::Ok(_)));
-        assert!(matches!(with_one_ack(unregister(), Outcome::Ended(EndTime::Before)), Completion::Ok(_)));
-        assert!(matches!(with_one_ack(unregister(), Outcome::Ended(EndTime::Now)), Completion::Info(_)));
+        assert!(matches!(
+            with_one_ack(unregister(), Outcome::Ended(EndTime::Before)),
+            Completion::Ok(_)
+        ));
+        assert!(matches!(
+            with_one_ack(unregister(), Outcome::Ended(EndTime::Now)),
+            Completion::Info(_)
+        ));
         let granted = Outcome::Granted { entry: entry(), hides: None };
         assert!(matches!(with_one_ack(register("job", "alice"), granted), Completion::Info(_)));
     }
@@ -490,10 +589,16 @@ mod tests {
         let held = reply(Outcome::Held { entry: entry() }, None);
         assert!(matches!(to_completion(&register("job", "alice"), &held), Completion::Ok(_)));
         for other in [register("job", "bob"), register("other", "alice")] {
-            assert!(matches!(to_completion(&other, &held), Completion::Info(why) if why.starts_with(MISFIT)));
+            assert!(matches!(
+                to_completion(&other, &held),
+                Completion::Info(why) if why.starts_with(MISFIT)
+            ));
         }
         let whereis = |name: &str| Operation::Whereis { name: name.to_owned(), result: None };
         let found = reply(Answer::Entry(entry()), None);
-        assert!(with_answer(&whereis("job"), &found).is_some() && with_answer(&whereis("other"), &found).is_none());
+        assert!(
+            with_answer(&whereis("job"), &found).is_some()
+                && with_answer(&whereis("other"), &found).is_none()
+        );
     }
 }

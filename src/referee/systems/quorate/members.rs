@@ -24,7 +24,11 @@ impl Cluster {
     pub(super) async fn cp_leader(&self) -> Option<NodeId> {
         let leaders = self
             .call_all(|_, caller| async move {
-                caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await.ok()?.leader
+                caller
+                    .call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT))
+                    .await
+                    .ok()?
+                    .leader
             })
             .await;
         let mut votes = BTreeMap::<NodeId, usize>::new();
@@ -37,7 +41,10 @@ impl Cluster {
 
     /// Returns all running nodes but one.
     fn running_but(&self, excluded: NodeId) -> impl Iterator<Item = &Node> {
-        let others = self.nodes.iter().filter(move |(id, node)| **id != excluded && node.process.is_running());
+        let others = self
+            .nodes
+            .iter()
+            .filter(move |(id, node)| **id != excluded && node.process.is_running());
         others.map(|(_, node)| node)
     }
 
@@ -46,7 +53,10 @@ impl Cluster {
         let member = self.node(to)?.member_id();
         let mut error = anyhow!("no other node runs");
         for node in self.running_but(to) {
-            match node.caller.call(Call::transfer_leader(Some(member)), &CallOptions::with_timeout(CALL_TIMEOUT)).await
+            match node
+                .caller
+                .call(Call::transfer_leader(Some(member)), &CallOptions::with_timeout(CALL_TIMEOUT))
+                .await
             {
                 Ok(_) => {
                     while self.cp_leader().await != Some(to) {
@@ -63,14 +73,20 @@ impl Cluster {
     /// Removes the member at a node from the cluster.
     pub(super) async fn remove_member(&self, node: NodeId) -> anyhow::Result<()> {
         let member = self.node(node)?.member_id();
-        let others = self.running_but(node).map(|other| other.caller.clone()).collect::<Vec<Arc<Caller>>>();
+        let others =
+            self.running_but(node).map(|other| other.caller.clone()).collect::<Vec<Arc<Caller>>>();
         ensure!(!others.is_empty(), "no other node runs");
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
-            match other.call(Call::remove_node(member), &CallOptions::with_timeout(CALL_TIMEOUT)).await {
+            match other
+                .call(Call::remove_node(member), &CallOptions::with_timeout(CALL_TIMEOUT))
+                .await
+            {
                 Ok(_) => return Ok(()),
                 // An earlier attempt removed the member, and its answer was lost.
-                Err(CommandError::NotApplied(Cause::Rejected { code: Code::NotFound, .. })) => return Ok(()),
+                Err(CommandError::NotApplied(Cause::Rejected { code: Code::NotFound, .. })) => {
+                    return Ok(());
+                }
                 Err(why) => error = cause(why),
             }
             sleep(POLL_PERIOD).await;
@@ -102,7 +118,9 @@ impl Cluster {
 
 /// Returns whether the member at a node sees itself as a voter.
 async fn is_voter(node: &Node) -> bool {
-    let Ok(cluster) = node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await else {
+    let Ok(cluster) =
+        node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await
+    else {
         return false;
     };
     cluster.nodes.iter().any(|member| member.id == node.member_id() && member.role != Role::Learner)

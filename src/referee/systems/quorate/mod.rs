@@ -34,7 +34,8 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    Abilities, CorruptionOutcome, Promises, Reach, Running, StartFailure, System, SystemClient, Watcher,
+    Abilities, CorruptionOutcome, Promises, Reach, Running, StartFailure, System, SystemClient,
+    Watcher,
 };
 
 /// Attempts to start a cluster, if other programs take its ports first.
@@ -67,7 +68,10 @@ impl ClientSetting {
         match self {
             Self::Default => Guarantees::default(),
             Self::StaleReads => Guarantees { consistency: Some(Consistency::Stale), acks: None },
-            Self::Quorums => Guarantees { consistency: Some(Consistency::Quorum(majority)), acks: Some(majority) },
+            Self::Quorums => Guarantees {
+                consistency: Some(Consistency::Quorum(majority)),
+                acks: Some(majority),
+            },
         }
     }
 
@@ -103,7 +107,8 @@ pub(super) struct Quorate {
 impl Quorate {
     fn start_nodes(&self, count: usize) -> anyhow::Result<Cluster> {
         create_dir(&self.environment.dir)?;
-        let addrs = self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
+        let addrs =
+            self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
         let seeds = addrs.values().map(|at| at[1].to_string()).collect::<Vec<_>>().join(",");
         let mut flags = self.flags.clone();
         flags.push("--enable-faults".to_owned());
@@ -137,7 +142,11 @@ impl System for Quorate {
 
     fn abilities(&self) -> Abilities {
         // In `cp` a name is lost only by a takeover, which is no conflict.
-        Abilities { conflicts: self.mode == Mode::Ap, leader: self.mode == Mode::Cp, ..Abilities::ALL }
+        Abilities {
+            conflicts: self.mode == Mode::Ap,
+            leader: self.mode == Mode::Cp,
+            ..Abilities::ALL
+        }
     }
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
@@ -150,7 +159,9 @@ impl System for Quorate {
             let cluster = self.start_nodes(nodes)?;
             match cluster.wait_until_ready().await {
                 Ok(()) => return Ok(Box::new(cluster)),
-                Err(why) if starts == STARTS_MAX || !why.to_string().contains("in use") => return Err(why),
+                Err(why) if starts == STARTS_MAX || !why.to_string().contains("in use") => {
+                    return Err(why);
+                }
                 Err(_) => drop(cluster),
             }
         }
@@ -227,10 +238,17 @@ impl Cluster {
         let mut faults = BTreeMap::<NodeId, Faults>::new();
         let member = |node: NodeId| self.nodes.get(&node).map_or(node, Node::member_id);
         let mut outgoing = |(from, to): (NodeId, NodeId), change: &dyn Fn(&mut LinkFault)| {
-            change(&mut faults.entry(from).or_default().peers.entry(member(to)).or_default().outgoing);
+            change(
+                &mut faults.entry(from).or_default().peers.entry(member(to)).or_default().outgoing,
+            );
         };
-        links.loss.iter().for_each(|(link, percent)| outgoing(*link, &|fault| fault.loss = f64::from(*percent) / 1e2));
-        links.delay.iter().for_each(|(link, ms)| outgoing(*link, &|fault| fault.delay_ms = u64::from(*ms)));
+        links.loss.iter().for_each(|(link, percent)| {
+            outgoing(*link, &|fault| fault.loss = f64::from(*percent) / 1e2)
+        });
+        links
+            .delay
+            .iter()
+            .for_each(|(link, ms)| outgoing(*link, &|fault| fault.delay_ms = u64::from(*ms)));
         links.cut.iter().for_each(|link| outgoing(*link, &|fault| fault.drop = true));
         for (from, to) in &links.cut {
             let peers = &mut faults.entry(*to).or_default().peers;
@@ -242,12 +260,22 @@ impl Cluster {
 
 async fn check_ready(node: &Node) -> anyhow::Result<()> {
     for mode in Mode::ALL {
-        if !node.caller.call(Call::ready(Some(mode)), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await?.ready {
+        if !node
+            .caller
+            .call(Call::ready(Some(mode)), &CallOptions::with_timeout(ANSWER_TIMEOUT))
+            .await?
+            .ready
+        {
             bail!("{mode} is not ready");
         }
     }
-    let cluster = node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await?;
-    match cluster.nodes.iter().find(|other| !matches!(other.state, PeerState::Me | PeerState::Alive)) {
+    let cluster =
+        node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await?;
+    match cluster
+        .nodes
+        .iter()
+        .find(|other| !matches!(other.state, PeerState::Me | PeerState::Alive))
+    {
         Some(other) => bail!("node {} is {}", other.id, other.state.as_str()),
         None if cluster.leader.is_none() => bail!("there is no leader"),
         None => Ok(()),
@@ -256,7 +284,8 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
 
 /// Returns whether a node and one of its peers refuse each other.
 async fn is_refused(node: &Node) -> bool {
-    let status = node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await;
+    let status =
+        node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await;
     status.is_ok_and(|status| status.nodes.iter().any(|peer| peer.refused.is_some()))
 }
 
@@ -275,7 +304,9 @@ impl Running for Cluster {
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
-        self.environment.lacks(action).or_else(|| self.environment.network.as_ref().and(network::cannot(action)))
+        self.environment
+            .lacks(action)
+            .or_else(|| self.environment.network.as_ref().and(network::cannot(action)))
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
@@ -283,14 +314,18 @@ impl Running for Cluster {
             return network.set(links).await;
         }
         let faults = self.link_faults(links);
-        let replies =
-            self.call_all(|node, caller| {
-                let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
-                let wanted = Faults { disk, ..faults.get(&node).cloned().unwrap_or_default() };
-                async move {
-                    (caller.call(Call::set_faults(&wanted), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await, wanted)
-                }
-            });
+        let replies = self.call_all(|node, caller| {
+            let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
+            let wanted = Faults { disk, ..faults.get(&node).cloned().unwrap_or_default() };
+            async move {
+                (
+                    caller
+                        .call(Call::set_faults(&wanted), &CallOptions::with_timeout(ANSWER_TIMEOUT))
+                        .await,
+                    wanted,
+                )
+            }
+        });
         for (node, (reply, wanted)) in replies.await {
             let in_force = reply.with_context(|| format!("node {node} did not take its faults"))?;
             if in_force != wanted {
@@ -305,10 +340,16 @@ impl Running for Cluster {
             return network.reached(node, deadline).await;
         }
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let probes =
-            self.node(node)?.caller.call(Call::probe(PROBE_TIMEOUT), &CallOptions::with_timeout(timeout)).await?;
+        let probes = self
+            .node(node)?
+            .caller
+            .call(Call::probe(PROBE_TIMEOUT), &CallOptions::with_timeout(timeout))
+            .await?;
         let answered = probes.into_iter().filter(|(_, has_answered)| *has_answered);
-        Ok(Reach { fully: answered.filter_map(|(member, _)| self.node_of(member)).collect(), ..Reach::default() })
+        Ok(Reach {
+            fully: answered.filter_map(|(member, _)| self.node_of(member)).collect(),
+            ..Reach::default()
+        })
     }
 
     fn runs(&self, node: NodeId) -> bool {
@@ -409,7 +450,10 @@ impl Running for Cluster {
         // The caller has a timeout for this.
         loop {
             if node.process.check_alive().is_err() {
-                return Ok(CorruptionOutcome::Refused(format!("{damage}; it said: {}", node.process.last_log_line())));
+                return Ok(CorruptionOutcome::Refused(format!(
+                    "{damage}; it said: {}",
+                    node.process.last_log_line()
+                )));
             }
             if self.is_ready(node).await {
                 return Ok(CorruptionOutcome::Runs(format!("{damage}; it serves nevertheless")));
@@ -419,12 +463,17 @@ impl Running for Cluster {
     }
 
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
-        let mut view = client::read_view(&self.node(node)?.caller, self.mode, node, deadline).await?;
+        let mut view =
+            client::read_view(&self.node(node)?.caller, self.mode, node, deadline).await?;
         view.leader = view.leader.and_then(|member| self.node_of(member));
         Ok(view)
     }
 
-    async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+    async fn conflicts(
+        &self,
+        node: NodeId,
+        deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>> {
         match self.mode {
             Mode::Cp => Ok(None),
             Mode::Ap => Ok(Some(client::read_conflicts(&self.node(node)?.caller, deadline).await?)),
@@ -442,11 +491,16 @@ impl Running for Cluster {
     }
 
     async fn stop(self: Box<Self>) -> anyhow::Result<()> {
-        let mut children = self.nodes.values().filter_map(|node| node.process.take_child()).collect::<Vec<_>>();
+        let mut children =
+            self.nodes.values().filter_map(|node| node.process.take_child()).collect::<Vec<_>>();
         // Waits for processes, so not on a thread that drives other tasks.
-        let in_time = tokio::task::spawn_blocking(move || stop_all(&mut children, STOP_TIMEOUT)).await?;
+        let in_time =
+            tokio::task::spawn_blocking(move || stop_all(&mut children, STOP_TIMEOUT)).await?;
         if !in_time {
-            bail!("a node did not end within {} s of SIGTERM and was killed", STOP_TIMEOUT.as_secs());
+            bail!(
+                "a node did not end within {} s of SIGTERM and was killed",
+                STOP_TIMEOUT.as_secs()
+            );
         }
         Ok(())
     }

@@ -50,12 +50,20 @@ impl Node {
         };
         let clock = environment.create_clock(number)?;
         let count = seeds.split(',').count().to_string();
-        let args =
-            ["serve", "--exit-with-stdin", "--found-after-ms", "0", "--seeds", seeds, "--bootstrap-expect", &count]
-                .map(str::to_owned)
-                .into_iter()
-                .chain(flags)
-                .collect();
+        let args = [
+            "serve",
+            "--exit-with-stdin",
+            "--found-after-ms",
+            "0",
+            "--seeds",
+            seeds,
+            "--bootstrap-expect",
+            &count,
+        ]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(flags)
+        .collect();
         let config = ProcessConfig::new(&environment.program, args, environment.log_file(number));
         Ok(Self {
             number,
@@ -105,7 +113,9 @@ impl Node {
         self.process.start(&self.spawner, |command| {
             command.args(flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
             // Settings for this process are not meant for its nodes.
-            for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
+            for (name, _) in std::env::vars_os()
+                .filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_"))
+            {
                 command.env_remove(name);
             }
             // The history has every call, and their lines would hide all others.
@@ -125,7 +135,8 @@ impl Node {
     pub fn replace_member(&self, id: NodeId) -> anyhow::Result<()> {
         let data_dir = self.data_dir();
         if data_dir.exists() {
-            fs::remove_dir_all(&data_dir).with_context(|| format!("cannot remove {}", data_dir.display()))?;
+            fs::remove_dir_all(&data_dir)
+                .with_context(|| format!("cannot remove {}", data_dir.display()))?;
         }
         *lock(&self.member) = id;
         Ok(())

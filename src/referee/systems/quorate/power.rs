@@ -23,7 +23,10 @@ const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 impl Cluster {
     /// Writes heavily until these nodes are blocked just before a sync. Returns how many are.
     pub(super) async fn write_until_blocked(&self, nodes: &[NodeId]) -> anyhow::Result<usize> {
-        let blockers = nodes.iter().map(|node| self.node(*node)?.sync_blocker()).collect::<Result<Vec<_>, _>>()?;
+        let blockers = nodes
+            .iter()
+            .map(|node| self.node(*node)?.sync_blocker())
+            .collect::<Result<Vec<_>, _>>()?;
         let blocked = || blockers.iter().filter(|blocker| blocker.is_blocking()).count();
         let caller = &self.node(self.cp_leader().await.unwrap_or(1))?.caller;
         let batch = filler_batch()?;

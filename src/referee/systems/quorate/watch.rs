@@ -5,7 +5,8 @@ use std::sync::Arc;
 use anyhow::Context;
 use async_trait::async_trait;
 use quorate_api::{
-    Change, EndReason, Entry, Filter, Holder, Mode, Position, Revision, WatchEvent, WatchFrom, WatchRequest,
+    Change, EndReason, Entry, Filter, Holder, Mode, Position, Revision, WatchEvent, WatchFrom,
+    WatchRequest,
 };
 use quorate_client::{Caller, ServerWatch};
 use tokio::time::Instant;
@@ -26,9 +27,11 @@ pub async fn open(
         Some(position) => WatchFrom::Resume(Position::parse(mode, position)?),
     };
     let prefixes = prefix.map(|prefix| vec![prefix.to_owned()]).unwrap_or_default();
-    let filter = Filter { name_prefixes: prefixes.clone(), group_prefixes: prefixes, ..Filter::default() };
+    let filter =
+        Filter { name_prefixes: prefixes.clone(), group_prefixes: prefixes, ..Filter::default() };
     let timeout = deadline.saturating_duration_since(Instant::now());
-    let stream = caller.watch(mode, &WatchRequest { filter, from, initial: after.is_none() }, timeout).await;
+    let stream =
+        caller.watch(mode, &WatchRequest { filter, from, initial: after.is_none() }, timeout).await;
     Ok(Box::new(RegistryWatcher { stream: stream.context("no watch")?, pages: Vec::new() }))
 }
 
@@ -46,13 +49,17 @@ impl Watcher for RegistryWatcher {
                 Ok(message) => message,
                 Err(why) => return (WatcherEvent::Ended { why: why.to_string() }, None),
             };
-            let revision = message.position.as_ref().and_then(|position| number(&position.revision));
+            let revision =
+                message.position.as_ref().and_then(|position| number(&position.revision));
             let watched = match message.event {
                 WatchEvent::State(entries) => {
-                    self.pages.extend(entries.iter().map(|entry| of_entry(ChangeKind::Granted, entry)));
+                    self.pages
+                        .extend(entries.iter().map(|entry| of_entry(ChangeKind::Granted, entry)));
                     continue;
                 }
-                WatchEvent::Synced => WatcherEvent::State { revision, entries: std::mem::take(&mut self.pages) },
+                WatchEvent::Synced => {
+                    WatcherEvent::State { revision, entries: std::mem::take(&mut self.pages) }
+                }
                 WatchEvent::Change(set) => {
                     let changes = set.changes.iter().map(change).collect();
                     WatcherEvent::Change { revision: number(&set.revision), changes }
@@ -77,12 +84,17 @@ fn number(revision: &Revision) -> Option<u64> {
 
 fn change(change: &Change) -> WatchedChange {
     match change {
-        Change::Registered { entry, .. } | Change::Joined { entry } => of_entry(ChangeKind::Granted, entry),
-        Change::Updated { entry, .. } => of_entry(ChangeKind::Updated, entry),
-        Change::Ended { entry, reason } | Change::Left { entry, reason } => of_entry(end(reason), entry),
-        Change::LeaseExpired { lease } => {
-            WatchedChange { lease: Some(lease.to_string()), ..WatchedChange::of_kind(ChangeKind::LeaseExpired) }
+        Change::Registered { entry, .. } | Change::Joined { entry } => {
+            of_entry(ChangeKind::Granted, entry)
         }
+        Change::Updated { entry, .. } => of_entry(ChangeKind::Updated, entry),
+        Change::Ended { entry, reason } | Change::Left { entry, reason } => {
+            of_entry(end(reason), entry)
+        }
+        Change::LeaseExpired { lease } => WatchedChange {
+            lease: Some(lease.to_string()),
+            ..WatchedChange::of_kind(ChangeKind::LeaseExpired)
+        },
         Change::Conflict { record } => WatchedChange {
             key: record.name.to_string(),
             owner: record.loser.owner.to_string(),

@@ -151,11 +151,18 @@ impl CasPaxos {
         let ballot = Ballot { number: own.max(promised) + 1, proposer: self.me };
         out.send_all(&self.nodes, call, &Message::Prepare { name: name.clone(), ballot });
         let phase = Phase::Prepare { promises: BTreeMap::new() };
-        let proposal = Proposal { name, change, ballot, phase, conflicts: BTreeSet::new(), promised, age };
+        let proposal =
+            Proposal { name, change, ballot, phase, conflicts: BTreeSet::new(), promised, age };
         self.proposals.insert(call, proposal);
     }
 
-    fn on_promise(&mut self, from: NodeId, call: CallId, accepted: (Ballot, Holder), out: &mut Outbox<Message>) {
+    fn on_promise(
+        &mut self,
+        from: NodeId,
+        call: CallId,
+        accepted: (Ballot, Holder),
+        out: &mut Outbox<Message>,
+    ) {
         let majority = self.majority();
         let Some(proposal) = self.proposals.get_mut(&call) else { return };
         let Phase::Prepare { promises } = &mut proposal.phase else { return };
@@ -187,7 +194,13 @@ impl CasPaxos {
     }
 
     /// Gives a ballot up once no majority can be left for it.
-    fn on_conflict(&mut self, from: NodeId, call: CallId, promised: Ballot, out: &mut Outbox<Message>) {
+    fn on_conflict(
+        &mut self,
+        from: NodeId,
+        call: CallId,
+        promised: Ballot,
+        out: &mut Outbox<Message>,
+    ) {
         let minority = self.nodes.len() - self.majority();
         let Some(proposal) = self.proposals.get_mut(&call) else { return };
         proposal.conflicts.insert(from);
@@ -236,11 +249,15 @@ impl Protocol for CasPaxos {
     fn receive(&mut self, from: NodeId, call: CallId, message: Message, out: &mut Outbox<Message>) {
         match message {
             Message::Prepare { name, ballot } => out.send(from, call, self.prepare(name, ballot)),
-            Message::Accept { name, ballot, value } => out.send(from, call, self.accept(name, ballot, value)),
+            Message::Accept { name, ballot, value } => {
+                out.send(from, call, self.accept(name, ballot, value))
+            }
             Message::Promise { ballot, accepted } if self.is_current(call, ballot) => {
                 self.on_promise(from, call, accepted, out);
             }
-            Message::Accepted { ballot } if self.is_current(call, ballot) => self.on_accepted(from, call, out),
+            Message::Accepted { ballot } if self.is_current(call, ballot) => {
+                self.on_accepted(from, call, out)
+            }
             Message::Conflict { ballot, promised } if self.is_current(call, ballot) => {
                 self.on_conflict(from, call, promised, out);
             }
@@ -260,7 +277,10 @@ impl Protocol for CasPaxos {
         self.proposals.values_mut().for_each(|proposal| proposal.age += 1);
         for (call, late) in self.proposals.extract_if(.., |_, proposal| proposal.age >= TRIES_FOR) {
             let why = "no majority of acceptors answered".to_owned();
-            out.answer(call, if late.is_harmless() { Answer::NotDone(why) } else { Answer::Unknown(why) });
+            out.answer(
+                call,
+                if late.is_harmless() { Answer::NotDone(why) } else { Answer::Unknown(why) },
+            );
         }
         self.ticks += 1;
         if self.ticks.is_multiple_of(REPORT_TICKS) {
@@ -274,7 +294,10 @@ impl Protocol for CasPaxos {
     }
 
     fn names(&self) -> BTreeMap<String, String> {
-        let held = self.chosen.iter().filter_map(|(name, (_, holder))| Some((name.clone(), holder.clone()?)));
+        let held = self
+            .chosen
+            .iter()
+            .filter_map(|(name, (_, holder))| Some((name.clone(), holder.clone()?)));
         held.collect()
     }
 }

@@ -72,12 +72,21 @@ impl<M> Network<M> {
             self.registrations.insert(self.calls, interruption_fact(name, owner));
         }
         let _ = match self.inboxes.get(&node) {
-            Some(inbox) => inbox.send(Input::Call { call: self.calls, name: name.to_owned(), change, answer }).is_ok(),
+            Some(inbox) => inbox
+                .send(Input::Call { call: self.calls, name: name.to_owned(), change, answer })
+                .is_ok(),
             None => answer.send(Answer::NotDone("the node is down".to_owned())).is_ok(),
         };
     }
 
-    fn send(&mut self, (from, to): DirectedLink, call: CallId, place: u32, message: M, kind: &'static str) {
+    fn send(
+        &mut self,
+        (from, to): DirectedLink,
+        call: CallId,
+        place: u32,
+        message: M,
+        kind: &'static str,
+    ) {
         if self.cut.contains(&(from, to)) && !self.gets_through(call, place) {
             if self.hit.get(&call).is_some_and(|last| place == last + 1) {
                 self.first_dropped.entry(call).or_insert((place, kind));
@@ -129,9 +138,19 @@ impl<P: Protocol> Cluster<P> {
             falling: false,
             hit: BTreeMap::new(),
         };
-        let node = |core: P| (core.id(), Node { core: Arc::new(Mutex::new(core)), paused: watch::Sender::new(false) });
+        let node = |core: P| {
+            (
+                core.id(),
+                Node { core: Arc::new(Mutex::new(core)), paused: watch::Sender::new(false) },
+            )
+        };
         let nodes = cores.into_iter().map(node).collect::<BTreeMap<_, _>>();
-        let cluster = Self { about, nodes, network: Arc::new(Mutex::new(network)), tasks: Default::default() };
+        let cluster = Self {
+            about,
+            nodes,
+            network: Arc::new(Mutex::new(network)),
+            tasks: Default::default(),
+        };
         for node in cluster.nodes.keys() {
             cluster.start_node(*node).await;
         }
@@ -172,9 +191,10 @@ async fn serve<P: Protocol>(
                 callers.insert(call, answer);
                 (1, lock(&core).step(|core, out| core.call(call, &name, change, out)))
             }
-            Some(Input::Message { from, call, place, message }) => {
-                (place.saturating_add(1), lock(&core).step(|core, out| core.receive(from, call, message, out)))
-            }
+            Some(Input::Message { from, call, place, message }) => (
+                place.saturating_add(1),
+                lock(&core).step(|core, out| core.receive(from, call, message, out)),
+            ),
             // Timeouts come long after the cut.
             None => (u32::MAX, lock(&core).step(P::tick)),
         };
@@ -207,8 +227,10 @@ impl<P: Protocol> Running for Cluster<P> {
         let network = lock(&self.network);
         for (call, (place, kind)) in &network.first_dropped {
             let last = place - 1;
-            let text =
-                format!("The partition began after message {last}, so message {place} ({kind}) did not cross it.");
+            let text = format!(
+                "The partition began after message {last}, so message {place} ({kind}) did not \
+                 cross it."
+            );
             facts.push((network.registrations[call].clone(), text));
         }
         Ok(facts)
@@ -233,9 +255,14 @@ impl<P: Protocol> Running for Cluster<P> {
     async fn reached(&self, node: NodeId, _deadline: Instant) -> anyhow::Result<Reach> {
         let network = lock(&self.network);
         let passes = |peer: &NodeId| {
-            *peer != node && !network.cut.contains(&(node, *peer)) && !network.cut.contains(&(*peer, node))
+            *peer != node
+                && !network.cut.contains(&(node, *peer))
+                && !network.cut.contains(&(*peer, node))
         };
-        Ok(Reach { fully: network.inboxes.keys().copied().filter(passes).collect(), ..Reach::default() })
+        Ok(Reach {
+            fully: network.inboxes.keys().copied().filter(passes).collect(),
+            ..Reach::default()
+        })
     }
 
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
@@ -271,7 +298,11 @@ impl<P: Protocol> Running for Cluster<P> {
         Ok(View { node, names, groups: BTreeMap::new(), leader: None })
     }
 
-    async fn conflicts(&self, _node: NodeId, _deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+    async fn conflicts(
+        &self,
+        _node: NodeId,
+        _deadline: Instant,
+    ) -> anyhow::Result<Option<Vec<Conflict>>> {
         Ok(None)
     }
 
@@ -293,7 +324,9 @@ impl<M: Send + 'static> SystemClient for NodeClient<M> {
         };
         let (sender, answer) = oneshot::channel();
         lock(&self.network).call(self.node, name, change, sender);
-        let unknown = |why: String| if operation.is_read() { Completion::Fail(why) } else { Completion::Info(why) };
+        let unknown = |why: String| {
+            if operation.is_read() { Completion::Fail(why) } else { Completion::Info(why) }
+        };
         match timeout_at(deadline, answer).await {
             Ok(Ok(Answer::Done(holder))) => Completion::Ok(answered(operation, holder)),
             Ok(Ok(Answer::NotDone(why))) => Completion::Fail(why),

@@ -131,12 +131,26 @@ impl Site {
     }
 
     /// Votes yes if the name is not locked, and has the holder here that the coordinator found.
-    fn vote(&mut self, from: NodeId, call: CallId, name: String, found: &Holder, value: Holder) -> Message {
+    fn vote(
+        &mut self,
+        from: NodeId,
+        call: CallId,
+        name: String,
+        found: &Holder,
+        value: Holder,
+    ) -> Message {
         let unlocked = self.lock(&name).is_none_or(|by| by == call);
         if !unlocked || self.names.get(&name) != found.as_ref() || self.log.contains_key(&call) {
             return Message::No;
         }
-        let vote = Vote { name, value, coordinator: from, state: State::Uncertain, silence: 0, recovering: false };
+        let vote = Vote {
+            name,
+            value,
+            coordinator: from,
+            state: State::Uncertain,
+            silence: 0,
+            recovering: false,
+        };
         self.votes.entry(call).or_insert(vote);
         Message::Yes
     }
@@ -156,7 +170,10 @@ impl Site {
 
     /// Counts a vote or an acknowledgement. When all sites have sent theirs, the phase ends.
     fn count(&mut self, from: NodeId, call: CallId, voted: bool, out: &mut Outbox<Message>) {
-        let Some(round) = self.rounds.get_mut(&call).filter(|round| round.state.is_none() == voted) else { return };
+        let Some(round) = self.rounds.get_mut(&call).filter(|round| round.state.is_none() == voted)
+        else {
+            return;
+        };
         round.heard.insert(from);
         if round.heard.len() < self.nodes.len() {
             return;
@@ -186,7 +203,10 @@ impl Site {
         self.log.insert(call, outcome);
         if let Some(found) = self.rounds.remove(&call).and_then(|round| round.found) {
             let aborted = || Answer::NotDone("aborted: not every site voted yes".to_owned());
-            out.answer(call, if outcome == Outcome::Commit { Answer::Done(found) } else { aborted() });
+            out.answer(
+                call,
+                if outcome == Outcome::Commit { Answer::Done(found) } else { aborted() },
+            );
         }
         for read in std::mem::take(&mut self.reads) {
             self.read(read, out);
@@ -252,7 +272,8 @@ impl Protocol for Site {
         } else if value == found {
             out.answer(call, Answer::Done(found));
         } else {
-            let request = Message::VoteRequest { name: name.to_owned(), found: found.clone(), value };
+            let request =
+                Message::VoteRequest { name: name.to_owned(), found: found.clone(), value };
             self.begin(call, Some(found), None, &request, out);
         }
     }
@@ -294,7 +315,9 @@ impl Protocol for Site {
         }
         let place = self.nodes.iter().position(|node| *node == self.me).unwrap_or(0) as u32;
         let mut silent = Vec::new();
-        for (call, vote) in self.votes.iter_mut().filter(|(call, _)| !self.rounds.contains_key(call)) {
+        for (call, vote) in
+            self.votes.iter_mut().filter(|(call, _)| !self.rounds.contains_key(call))
+        {
             vote.silence += 1;
             out.send_all(&self.nodes, *call, &Message::Yes);
             if vote.silence >= SITE_WAITS + place * NEXT_SITE_WAITS {

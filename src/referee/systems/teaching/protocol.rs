@@ -55,7 +55,13 @@ pub(super) trait Protocol: Send + Sized + 'static {
     fn id(&self) -> NodeId;
     /// Begins a client's call.
     fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Self::Message>);
-    fn receive(&mut self, from: NodeId, call: CallId, message: Self::Message, out: &mut Outbox<Self::Message>);
+    fn receive(
+        &mut self,
+        from: NodeId,
+        call: CallId,
+        message: Self::Message,
+        out: &mut Outbox<Self::Message>,
+    );
     fn tick(&mut self, out: &mut Outbox<Self::Message>);
     /// Forgets what was not on disk.
     fn crash(&mut self);
@@ -64,7 +70,10 @@ pub(super) trait Protocol: Send + Sized + 'static {
 
     /// Runs one step of the core, and delivers its messages to itself before anything else can
     /// happen.
-    fn step(&mut self, act: impl FnOnce(&mut Self, &mut Outbox<Self::Message>)) -> Outbox<Self::Message> {
+    fn step(
+        &mut self,
+        act: impl FnOnce(&mut Self, &mut Outbox<Self::Message>),
+    ) -> Outbox<Self::Message> {
         let mut out = Outbox { messages: Vec::new(), answers: Vec::new() };
         act(self, &mut out);
         while let Some(at) = out.messages.iter().position(|(to, ..)| *to == self.id()) {

@@ -56,7 +56,8 @@ impl<P: Protocol> Simulation<P> {
             return;
         }
         let Outbox { messages, answers } = self.nodes[node as usize - 1].step(act);
-        self.messages.extend(messages.into_iter().map(|(to, call, message)| (node, to, call, message)));
+        self.messages
+            .extend(messages.into_iter().map(|(to, call, message)| (node, to, call, message)));
         for (call, answer) in answers {
             let operation = &self.calls[call as usize];
             let (kind, operation) = match answer {
@@ -75,7 +76,17 @@ impl<P: Protocol> Simulation<P> {
         let side = None;
         let error = None;
         let end_of = None;
-        self.events.push(HistoryEvent { index, time: index, kind, process, operation, node, side, error, end_of });
+        self.events.push(HistoryEvent {
+            index,
+            time: index,
+            kind,
+            process,
+            operation,
+            node,
+            side,
+            error,
+            end_of,
+        });
     }
 
     fn call(&mut self) {
@@ -86,7 +97,9 @@ impl<P: Protocol> Simulation<P> {
             return;
         }
         let operation = match self.chance.random_range(0..5) {
-            0 | 1 => Operation::Register { name, owner: format!("o{call}"), lease: None, result: None },
+            0 | 1 => {
+                Operation::Register { name, owner: format!("o{call}"), lease: None, result: None }
+            }
             2 => Operation::Unregister { name, token: None, result: None },
             _ => Operation::Whereis { name, result: None },
         };
@@ -211,7 +224,8 @@ fn an_acceptor_that_forgets_is_convicted() {
     let forget_free = Flaws { forget_free: true, ..Flaws::default() };
     for flaws in [low_promise, forget_free] {
         let convicted = |seed: &u64| {
-            let run = Simulation::new(*seed, |me| flaws.inject(CasPaxos::new(me, &NODES))).disorder();
+            let run =
+                Simulation::new(*seed, |me| flaws.inject(CasPaxos::new(me, &NODES))).disorder();
             run.verdict().violation().is_some()
         };
         let found = (0..5_000).find(convicted);
@@ -223,14 +237,17 @@ fn an_acceptor_that_forgets_is_convicted() {
 #[test]
 fn two_phase_commit_is_linearizable_in_any_disorder() {
     for seed in 0..400 {
-        Simulation::new(seed, |me| Site::new(me, &NODES, Phases::Two)).disorder().assert_sound(seed);
+        Simulation::new(seed, |me| Site::new(me, &NODES, Phases::Two))
+            .disorder()
+            .assert_sound(seed);
     }
 }
 
 #[test]
 fn three_phase_commit_is_linearizable_while_only_nodes_fail() {
     for seed in 0..3_000 {
-        let run = Simulation::new(seed, |me| Site::new(me, &NODES, Phases::Three)).order(200, failures);
+        let run =
+            Simulation::new(seed, |me| Site::new(me, &NODES, Phases::Three)).order(200, failures);
         run.heal().assert_sound(seed);
     }
 }

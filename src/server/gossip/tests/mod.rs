@@ -20,7 +20,9 @@ async fn a_node_alone_serves_at_once() {
     let links = bind(&test_world(), 1, 7, "127.0.0.1:0").await;
     let nobody = "127.0.0.1:9".to_owned();
     let peers = BTreeMap::from([(1, links.local_addr().to_string()), (2, nobody)]);
-    let node = gossip::start(GossipConfig::new(1, peers, directory.path().to_owned()), links).await.unwrap();
+    let node = gossip::start(GossipConfig::new(1, peers, directory.path().to_owned()), links)
+        .await
+        .unwrap();
     let began = Instant::now();
     while node.registry.ready(soon()).await.is_err() {
         assert!(began.elapsed() < Duration::from_secs(1));
@@ -39,7 +41,10 @@ async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
     let directory = temporary();
     let links = bind(&test_world(), 1, 7, "127.0.0.1:0").await;
     let peers = BTreeMap::from([(1, links.local_addr().to_string())]);
-    let config = GossipConfig { is_joining: true, ..GossipConfig::new(1, peers.clone(), directory.path().to_owned()) };
+    let config = GossipConfig {
+        is_joining: true,
+        ..GossipConfig::new(1, peers.clone(), directory.path().to_owned())
+    };
     let node = gossip::start(config, links).await.unwrap();
     let record = "1.1.1".parse().unwrap();
     assert_eq!(node.conflicts(None, 10), Err(FailureReason::Starting));

@@ -13,14 +13,18 @@ fn reply<T>(value: T) -> Reply<T> {
 }
 
 /// Returns the status, the outcome and `retryable`, and the last step that the registry saw.
-async fn acquire(read: Result<Reply<Answer>, QueryFailure>, commands: Vec<Option<CommandResult>>) -> String {
+async fn acquire(
+    read: Result<Reply<Answer>, QueryFailure>,
+    commands: Vec<Option<CommandResult>>,
+) -> String {
     let cp = Scripted::new(Mode::Cp);
     *cp.answer.lock().unwrap() = read;
     *cp.first_outcomes.lock().unwrap() = commands.into();
     let server = Server::start(state(cp.clone(), Scripted::new(Mode::Ap))).await;
 
     let body = br#"{"owner":"a","ttl_ms":5000}"#;
-    let problem = raw::send(server.addr, "PUT", "/v1/cp/names/a?timeout_ms=500", &[], body).await.json();
+    let problem =
+        raw::send(server.addr, "PUT", "/v1/cp/names/a?timeout_ms=500", &[], body).await.json();
     let step = match cp.asked.lock().unwrap().take().unwrap() {
         Asked::Query(_) => "read",
         Asked::Command(Action::CreateLease { .. }) => "create",
@@ -28,7 +32,12 @@ async fn acquire(read: Result<Reply<Answer>, QueryFailure>, commands: Vec<Option
         Asked::Command(Action::RevokeLease { lease, .. }) if lease.as_str() == "new" => "revoke",
         other => panic!("{other:?}"),
     };
-    format!("{} {} {} {step}", problem["status"], problem["outcome"].as_str().unwrap(), problem["retryable"])
+    format!(
+        "{} {} {} {step}",
+        problem["status"],
+        problem["outcome"].as_str().unwrap(),
+        problem["retryable"]
+    )
 }
 
 #[tokio::test]
@@ -36,12 +45,16 @@ async fn the_outcome_is_unknown_only_if_the_entry_may_have_been_written() {
     assert_eq!(acquire(Err(QueryFailure(Timeout)), Vec::new()).await, "503 not_applied true read");
 
     let applied = |outcome| Some(Ok(reply(outcome)));
-    let created = || applied(Outcome::LeaseCreated { lease: "new".parse().unwrap(), ttl_ms: 5_000 });
+    let created =
+        || applied(Outcome::LeaseCreated { lease: "new".parse().unwrap(), ttl_ms: 5_000 });
     let shared = applied(Outcome::LeaseHeld { lease: "other".parse().unwrap(), ttl_ms: 5_000 });
     for (commands, expected) in [
         (vec![Some(Err(Unknown(Timeout)))], "503 not_applied true create"),
         (vec![shared], "500 not_applied true create"),
-        (vec![created(), applied(Outcome::Refused(Refusal::LeaseExpired))], "503 not_applied true register"),
+        (
+            vec![created(), applied(Outcome::Refused(Refusal::LeaseExpired))],
+            "503 not_applied true register",
+        ),
         (vec![created(), Some(Err(NotApplied(Full)))], "507 not_applied true revoke"),
         (vec![created(), Some(Err(Unknown(NoLeader)))], "504 unknown false revoke"),
         (vec![created(), Some(Err(NotApplied(NoLeader))), None], "503 not_applied true revoke"),

@@ -22,7 +22,12 @@ use crate::{Rights, create_credential};
 const SOON: Duration = Duration::from_secs(20);
 
 fn credential(name: &str) -> (String, String) {
-    let rights = Rights { name: name.parse().unwrap(), read: vec![String::new()], write: vec![], admin: false };
+    let rights = Rights {
+        name: name.parse().unwrap(),
+        read: vec![String::new()],
+        write: vec![],
+        admin: false,
+    };
     let created = create_credential(&rights);
     (created.token, created.line)
 }
@@ -32,13 +37,22 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     let (token, line) = credential("team");
     let (next, next_line) = credential("next");
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
-    let server =
-        Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials.clone()))).await;
-    let get = async |path: &str, headers: &[(&str, &str)]| raw::send(server.addr, "GET", path, headers, b"").await;
+    let server = Server::start_with(
+        ServeOptions::default(),
+        router(with_credentials(reference(), credentials.clone())),
+    )
+    .await;
+    let get = async |path: &str, headers: &[(&str, &str)]| {
+        raw::send(server.addr, "GET", path, headers, b"").await
+    };
     // The `ap` registry here is starting, and any caller may know that.
-    for (open, status) in
-        [("/", 200), ("/livez", 200), ("/readyz", 503), ("/readyz?mode=cp", 200), ("/openapi.json", 200)]
-    {
+    for (open, status) in [
+        ("/", 200),
+        ("/livez", 200),
+        ("/readyz", 503),
+        ("/readyz?mode=cp", 200),
+        ("/openapi.json", 200),
+    ] {
         assert_eq!(get(open, &[]).await.status, status, "{open}");
     }
     // The live page's policy names the nodes only to those who may know them.
@@ -46,24 +60,40 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     assert_eq!(page.header("x-frame-options"), Some("DENY"));
     let policy = page.header("content-security-policy").unwrap();
     assert!(
-        policy.starts_with("default-src 'none'") && policy.ends_with("connect-src 'self' http: https:"),
+        policy.starts_with("default-src 'none'")
+            && policy.ends_with("connect-src 'self' http: https:"),
         "{policy}"
     );
     let bearer = format!("Bearer {token}");
-    for path in ["/v1/cp/names", "/v1/cp/names/x", "/v1/cluster", "/v1/faults", "/metrics", "/nowhere", "/livez/x"] {
+    for path in [
+        "/v1/cp/names",
+        "/v1/cp/names/x",
+        "/v1/cluster",
+        "/v1/faults",
+        "/metrics",
+        "/nowhere",
+        "/livez/x",
+    ] {
         let answer = get(path, &[]).await;
         assert_eq!((answer.status, answer.code().as_str()), (401, "unauthorized"), "{path}");
         assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
         assert_ne!(get(path, &[("Authorization", &bearer)]).await.status, 401, "{path}");
     }
-    for wrong in
-        ["Bearer", "Bearer ", "Basic dTpw", &bearer[..bearer.len() - 1], &format!("{bearer}0"), &token, "Bearer \u{e9}"]
-    {
+    for wrong in [
+        "Bearer",
+        "Bearer ",
+        "Basic dTpw",
+        &bearer[..bearer.len() - 1],
+        &format!("{bearer}0"),
+        &token,
+        "Bearer \u{e9}",
+    ] {
         let answer = get("/v1/cp/names", &[("Authorization", wrong)]).await;
         assert_eq!(answer.code(), "unauthorized", "{wrong}");
         assert_eq!(answer.header("www-authenticate"), Some("Bearer error=\"invalid_token\""));
     }
-    let twice = get("/v1/cp/names", &[("Authorization", &bearer), ("Authorization", &bearer)]).await;
+    let twice =
+        get("/v1/cp/names", &[("Authorization", &bearer), ("Authorization", &bearer)]).await;
     assert_eq!(twice.status, 401);
     let lower = format!("bearer {token}");
     assert_eq!(get("/v1/cp/names", &[("authorization", &lower)]).await.status, 200);
@@ -75,14 +105,18 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     assert_eq!(raw::send(server.addr, "OPTIONS", "/v1/cp/names/x", &asks, b"").await.status, 204);
     credentials.store(Arc::new(Credentials::parse(&next_line).unwrap()));
     assert_eq!(get("/v1/cp/names", &[("Authorization", &bearer)]).await.status, 401);
-    assert_eq!(get("/v1/cp/names", &[("Authorization", &format!("Bearer {next}"))]).await.status, 200);
+    assert_eq!(
+        get("/v1/cp/names", &[("Authorization", &format!("Bearer {next}"))]).await.status,
+        200
+    );
 }
 
 /// Reads until the server closes the connection, and returns the number of bytes. Panics on
 /// timeout.
 async fn drained(stream: &mut TcpStream) -> usize {
     let mut all = Vec::new();
-    let _ = timeout(SOON, stream.read_to_end(&mut all)).await.expect("the server holds the connection");
+    let _ =
+        timeout(SOON, stream.read_to_end(&mut all)).await.expect("the server holds the connection");
     all.len()
 }
 
@@ -125,7 +159,8 @@ async fn a_stalled_tls_handshake_times_out() {
         .with_single_cert(vec![key.cert.der().clone()], key.signing_key.into())
         .unwrap();
     let tls = Some(Arc::new(ArcSwap::from_pointee(config)));
-    let server = Server::start_with(ServeOptions { tls, ..short_timeouts() }, router(reference())).await;
+    let server =
+        Server::start_with(ServeOptions { tls, ..short_timeouts() }, router(reference())).await;
     for sent in [&b""[..], b"\x16\x03\x01\x02\x00\x01"] {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         stream.write_all(sent).await.unwrap();
@@ -136,7 +171,8 @@ async fn a_stalled_tls_handshake_times_out() {
 #[tokio::test]
 async fn a_long_answer_is_not_held_for_a_caller_who_does_not_read() {
     for (options, whole) in [(short_timeouts(), false), (ServeOptions::default(), true)] {
-        let server = Server::start_with(options, router(state(long_list(), Scripted::new(Mode::Ap)))).await;
+        let server =
+            Server::start_with(options, router(state(long_list(), Scripted::new(Mode::Ap)))).await;
         let mut stream = unread(server.addr).await;
         sleep(Duration::from_secs(2)).await;
         let came = drained(&mut stream).await;
@@ -148,7 +184,9 @@ async fn a_long_answer_is_not_held_for_a_caller_who_does_not_read() {
 #[tokio::test]
 async fn connections_beyond_the_limit_get_429() {
     let limits = ConnectionLimits { admitted: 2, ..ConnectionLimits::default() };
-    let server = Server::start_with(ServeOptions { limits, ..ServeOptions::default() }, router(reference())).await;
+    let server =
+        Server::start_with(ServeOptions { limits, ..ServeOptions::default() }, router(reference()))
+            .await;
     let mut held = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
@@ -158,7 +196,10 @@ async fn connections_beyond_the_limit_get_429() {
     }
     let answer = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
     assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
-    assert_eq!((answer.header("retry-after"), answer.header("connection")), (Some("1"), Some("close")));
+    assert_eq!(
+        (answer.header("retry-after"), answer.header("connection")),
+        (Some("1"), Some("close"))
+    );
     // With the same answer here, a supervisor would kill a healthy node.
     for _ in 0..30 {
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
@@ -192,13 +233,26 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
     known.allow_hosts = vec!["console.example".to_owned()];
     let server = Server::start_with(ServeOptions::default(), router(known)).await;
     let port = server.addr.port();
-    for host in ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example", "EVIL.example."] {
+    for host in
+        ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example", "EVIL.example."]
+    {
         for path in ["/v1/cp/names", "/v1/cluster/backup", "/v1/cluster"] {
-            assert_eq!(get_as(server.addr, &format!("{host}:{port}"), path).await, 403, "{host}{path}");
+            assert_eq!(
+                get_as(server.addr, &format!("{host}:{port}"), path).await,
+                403,
+                "{host}{path}"
+            );
         }
     }
-    for host in ["localhost", "127.0.0.1", "[::1]", "node-1", "a.localhost", "console.example", "Console.Example:8443"]
-    {
+    for host in [
+        "localhost",
+        "127.0.0.1",
+        "[::1]",
+        "node-1",
+        "a.localhost",
+        "console.example",
+        "Console.Example:8443",
+    ] {
         assert_eq!(get_as(server.addr, host, "/v1/cp/names").await, 200, "{host}");
     }
     // It may also be pointed at the address by which other machines reach this one.
@@ -216,7 +270,11 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
     // If the server requires credentials, the page has none.
     let (_, line) = credential("team");
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
-    let server = Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials))).await;
+    let server = Server::start_with(
+        ServeOptions::default(),
+        router(with_credentials(reference(), credentials)),
+    )
+    .await;
     assert_eq!(get_as(server.addr, "registry.example", "/v1/cp/names").await, 401);
 }
 
@@ -229,11 +287,15 @@ async fn malformed_headers_are_refused_and_do_not_affect_other_callers() {
         format!("GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nX-Long: {long}\r\n\r\n").into(),
         format!("GET /v1/cp/names?prefix={long} HTTP/1.1\r\nHost: x\r\n\r\n").into(),
         format!("GET /v1/cp/names HTTP/1.1\r\nHost: x\r\n{many}\r\n").into(),
-        b"GET /v1/cp/names HTTP/1.1\r\nHost: \xff\xfe\r\nOrigin: \xff\r\nAuthorization: Bearer \xff\r\n\r\n".to_vec(),
+        b"GET /v1/cp/names HTTP/1.1\r\nHost: \xff\xfe\r\nOrigin: \xff\r\n\
+          Authorization: Bearer \xff\r\n\r\n"
+            .to_vec(),
         b"GET /v1/cp/names/%ff%fe HTTP/1.1\r\nHost: x\r\nIf-Match: \xff\r\n\r\n".to_vec(),
         b"GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nBad\x00Name: v\r\n\r\n".to_vec(),
-        b"PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999999999999999\r\n\r\n".to_vec(),
-        b"PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n".to_vec(),
+        b"PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999999999999999\r\n\r\n"
+            .to_vec(),
+        b"PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n"
+            .to_vec(),
         b"\xff\xfe\xfd\r\n\r\n".to_vec(),
     ];
     for head in heads {
@@ -245,8 +307,13 @@ async fn malformed_headers_are_refused_and_do_not_affect_other_callers() {
         if let Ok(read) = timeout(SOON, stream.read(&mut piece)).await.expect("an answer") {
             answer.extend_from_slice(&piece[..read]);
         }
-        let status = String::from_utf8_lossy(&answer).get(9..12).unwrap_or("400").parse::<u16>().unwrap();
-        assert!((400..500).contains(&status), "{}: {status}", String::from_utf8_lossy(&head[..head.len().min(80)]));
+        let status =
+            String::from_utf8_lossy(&answer).get(9..12).unwrap_or("400").parse::<u16>().unwrap();
+        assert!(
+            (400..500).contains(&status),
+            "{}: {status}",
+            String::from_utf8_lossy(&head[..head.len().min(80)])
+        );
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
     }
 }

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query, Refusal, format_code_table,
+    Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query,
+    Refusal, format_code_table,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use test_support::{raw, root};
 
-use super::support::{FixedCluster, Scripted, Server, reference, reference_backends, state, state_of};
+use super::support::{
+    FixedCluster, Scripted, Server, reference, reference_backends, state, state_of,
+};
 use crate::registry::CommandFailure;
 use crate::service::Backends;
 
@@ -30,13 +33,29 @@ async fn any_name_comes_through_a_path() {
     let caller = Caller::new(&server.url()).unwrap();
     let options = CallOptions::default();
     let longest = "\u{1F600}".repeat(128);
-    for name in ["a/b", "100%", "%2F", "a+b", "a b", "?x=1&y", "#", "日本", "~.-_", "...", longest.as_str(), "\\\"<>"]
-    {
+    for name in [
+        "a/b",
+        "100%",
+        "%2F",
+        "a+b",
+        "a b",
+        "?x=1&y",
+        "#",
+        "日本",
+        "~.-_",
+        "...",
+        longest.as_str(),
+        "\\\"<>",
+    ] {
         let name: Name = name.parse().unwrap();
-        let reply = caller.call(Call::execute(Mode::Cp, &register(&name, "x")), &options).await.unwrap();
+        let reply =
+            caller.call(Call::execute(Mode::Cp, &register(&name, "x")), &options).await.unwrap();
         let Outcome::Granted { entry, .. } = reply.value else { panic!("{reply:?}") };
         let query = Query::Whereis { name: name.clone(), token: Some(entry.token) };
-        assert_eq!(caller.call(Call::query(Mode::Cp, &query), &options).await.unwrap().value, Answer::Entry(entry));
+        assert_eq!(
+            caller.call(Call::query(Mode::Cp, &query), &options).await.unwrap().value,
+            Answer::Entry(entry)
+        );
     }
     // As some users would type it: non-Latin letters and a plus, not escaped.
     let answer = raw::send(server.addr, "GET", "/v1/cp/names/日本", &[], b"").await;
@@ -71,7 +90,8 @@ async fn oversized_input_is_refused() {
     // Without an announced length, too.
     let chunk = format!("{:x}\r\n{}\r\n", 1 << 19, " ".repeat(1 << 19));
     let request = format!(
-        "PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n{chunk}{chunk}{chunk}0\r\n\r\n"
+        "PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n\
+         {chunk}{chunk}{chunk}0\r\n\r\n"
     );
     let answer = raw::exchange(server.addr, request.as_bytes()).await;
     assert_eq!((answer.status, answer.code().as_str()), (413, "too_large"));
@@ -80,11 +100,20 @@ async fn oversized_input_is_refused() {
 #[tokio::test]
 async fn invalid_utf8_is_refused() {
     let server = Server::start(reference()).await;
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], b"{\"owner\":\"\xff\"}").await;
+    let answer =
+        raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], b"{\"owner\":\"\xff\"}").await;
     assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"));
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], br#"{"owner":"x","meta":{"a":"\ud800"}}"#).await;
+    let answer = raw::send(
+        server.addr,
+        "PUT",
+        "/v1/cp/names/a",
+        &[],
+        br#"{"owner":"x","meta":{"a":"\ud800"}}"#,
+    )
+    .await;
     assert_eq!(answer.status, 422, "{}", answer.code());
-    let deep = format!(r#"{{"owner":"x","meta":{{"a":{}{}}}}}"#, "[".repeat(5_000), "]".repeat(5_000));
+    let deep =
+        format!(r#"{{"owner":"x","meta":{{"a":{}{}}}}}"#, "[".repeat(5_000), "]".repeat(5_000));
     let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], deep.as_bytes()).await;
     assert_eq!(answer.status, 422, "{}", answer.code());
 }
@@ -92,9 +121,9 @@ async fn invalid_utf8_is_refused() {
 #[tokio::test]
 async fn curls_default_headers_are_accepted() {
     let server = Server::start(reference()).await;
-    let request = "PUT /v1/cp/names/a HTTP/1.1\r\nHost: localhost\r\nUser-Agent: curl/8\r\nAccept: */*\r\n\
-                   Content-Length: 13\r\nContent-Type: application/x-www-form-urlencoded\r\nConnection: close\r\n\r\n\
-                   {\"owner\":\"x\"}";
+    let request = "PUT /v1/cp/names/a HTTP/1.1\r\nHost: localhost\r\nUser-Agent: curl/8\r\n\
+        Accept: */*\r\nContent-Length: 13\r\nContent-Type: application/x-www-form-urlencoded\r\n\
+        Connection: close\r\n\r\n{\"owner\":\"x\"}";
     assert_eq!(raw::exchange(server.addr, request.as_bytes()).await.status, 201);
 }
 
@@ -102,11 +131,18 @@ async fn curls_default_headers_are_accepted() {
 async fn fault_routes_do_not_exist_unless_faults_are_enabled() {
     let cluster = Arc::new(FixedCluster::new(false));
     let server = Server::start(state_of(Backends { cluster, ..reference_backends() })).await;
-    for (method, path) in
-        [("GET", "/v1/faults"), ("PUT", "/v1/faults"), ("DELETE", "/v1/faults"), ("GET", "/v1/faults/probe")]
-    {
+    for (method, path) in [
+        ("GET", "/v1/faults"),
+        ("PUT", "/v1/faults"),
+        ("DELETE", "/v1/faults"),
+        ("GET", "/v1/faults/probe"),
+    ] {
         let answer = raw::send(server.addr, method, path, &[], b"").await;
-        assert_eq!((answer.status, answer.code().as_str()), (404, "no_such_route"), "{method} {path}");
+        assert_eq!(
+            (answer.status, answer.code().as_str()),
+            (404, "no_such_route"),
+            "{method} {path}"
+        );
     }
 }
 
@@ -123,9 +159,13 @@ async fn a_caller_who_wants_no_forwarding_is_sent_to_the_leader() {
         (Some(3), None),
         (None, None),
     ] {
-        *cp.outcome.lock().unwrap() = Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader }));
+        *cp.outcome.lock().unwrap() =
+            Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader }));
         let result = caller.call(Call::execute(Mode::Cp, &action), &options).await;
-        assert_eq!(result, Err(CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { leader }))));
+        assert_eq!(
+            result,
+            Err(CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { leader })))
+        );
         let path = "/v1/cp/names/a%20b?forward=redirect";
         let answer = raw::send(server.addr, "PUT", path, &[], br#"{"owner":"x"}"#).await;
         assert_eq!(answer.header("location"), location);
@@ -139,7 +179,8 @@ async fn two_writers_of_meta_cannot_overwrite_each_other_unseen() {
     let caller = Caller::new(&server.url()).unwrap();
     let options = CallOptions::default();
     let name: Name = "a".parse().unwrap();
-    let first = caller.call(Call::execute(Mode::Cp, &register(&name, "x")), &options).await.unwrap();
+    let first =
+        caller.call(Call::execute(Mode::Cp, &register(&name, "x")), &options).await.unwrap();
     let Outcome::Granted { entry, .. } = first.value else { panic!("{first:?}") };
     let update = |meta: &str| Action::Register {
         name: name.clone(),
@@ -151,7 +192,9 @@ async fn two_writers_of_meta_cannot_overwrite_each_other_unseen() {
     let one = caller.call(Call::execute(Mode::Cp, &update(r#"{"by":1}"#)), &options).await.unwrap();
     assert!(matches!(one.value, Outcome::Held { .. }));
     let two = caller.call(Call::execute(Mode::Cp, &update(r#"{"by":2}"#)), &options).await.unwrap();
-    let Outcome::Refused(Refusal::RevisionStale { current: Some(current) }) = two.value else { panic!("{two:?}") };
+    let Outcome::Refused(Refusal::RevisionStale { current: Some(current) }) = two.value else {
+        panic!("{two:?}")
+    };
     assert_eq!(current.meta.as_str(), r#"{"by":1}"#);
 }
 
@@ -161,21 +204,45 @@ async fn the_plain_calls_work() {
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
     let timeout = Duration::from_secs(2);
-    assert_eq!(caller.call(Call::cluster(), &CallOptions::with_timeout(timeout)).await.unwrap().leader, Some(2));
-    let page = caller.call(Call::conflicts(None, 1), &CallOptions::with_timeout(timeout)).await.unwrap();
+    assert_eq!(
+        caller.call(Call::cluster(), &CallOptions::with_timeout(timeout)).await.unwrap().leader,
+        Some(2)
+    );
+    let page =
+        caller.call(Call::conflicts(None, 1), &CallOptions::with_timeout(timeout)).await.unwrap();
     assert_eq!((page.conflicts.len(), page.next.as_deref()), (1, Some("c1")));
     assert_eq!(
-        caller.call(Call::conflicts(Some("c1"), 1), &CallOptions::with_timeout(timeout)).await.unwrap().next,
+        caller
+            .call(Call::conflicts(Some("c1"), 1), &CallOptions::with_timeout(timeout))
+            .await
+            .unwrap()
+            .next,
         None
     );
-    caller.call(Call::acknowledge_conflict("c2"), &CallOptions::with_timeout(timeout)).await.unwrap();
-    let none = caller.call(Call::acknowledge_conflict("c3"), &CallOptions::with_timeout(timeout)).await;
+    caller
+        .call(Call::acknowledge_conflict("c2"), &CallOptions::with_timeout(timeout))
+        .await
+        .unwrap();
+    let none =
+        caller.call(Call::acknowledge_conflict("c3"), &CallOptions::with_timeout(timeout)).await;
     assert!(matches!(none, Err(Cause::Rejected { code: Code::NotFound, .. })), "{none:?}");
-    let mut faults = caller.call(Call::faults(), &CallOptions::with_timeout(timeout)).await.unwrap();
+    let mut faults =
+        caller.call(Call::faults(), &CallOptions::with_timeout(timeout)).await.unwrap();
     faults.peers.entry(2).or_default().incoming.drop = true;
-    assert_eq!(caller.call(Call::set_faults(&faults), &CallOptions::with_timeout(timeout)).await.unwrap(), faults);
-    assert!(caller.call(Call::probe(timeout), &CallOptions::with_timeout(timeout)).await.unwrap()[&2]);
-    assert!(caller.call(Call::ready(Some(Mode::Cp)), &CallOptions::with_timeout(timeout)).await.unwrap().ready);
+    assert_eq!(
+        caller.call(Call::set_faults(&faults), &CallOptions::with_timeout(timeout)).await.unwrap(),
+        faults
+    );
+    assert!(
+        caller.call(Call::probe(timeout), &CallOptions::with_timeout(timeout)).await.unwrap()[&2]
+    );
+    assert!(
+        caller
+            .call(Call::ready(Some(Mode::Cp)), &CallOptions::with_timeout(timeout))
+            .await
+            .unwrap()
+            .ready
+    );
     assert_eq!(
         caller.call(Call::ready(Some(Mode::Ap)), &CallOptions::with_timeout(timeout)).await,
         Err(Cause::Server(FailureReason::Starting))
@@ -187,22 +254,31 @@ async fn every_route_is_described_with_the_parameters_that_it_takes() {
     let server = Server::start(reference()).await;
     let described = raw::send(server.addr, "GET", "/openapi.json", &[], b"").await.json();
     for (path, item) in described["paths"].as_object().unwrap() {
-        for (method, operation) in item.as_object().unwrap().iter().filter(|(key, _)| *key != "parameters") {
+        for (method, operation) in
+            item.as_object().unwrap().iter().filter(|(key, _)| *key != "parameters")
+        {
             // These routes accept any parameters.
             if path == "/livez" || path == "/metrics" {
                 continue;
             }
             let at = path.replace("{mode}", "cp").replace(['{', '}'], "");
             let method = method.to_uppercase();
-            let unknown = raw::send(server.addr, &method, &format!("{at}?undescribed=1"), &[], b"").await;
+            let unknown =
+                raw::send(server.addr, &method, &format!("{at}?undescribed=1"), &[], b"").await;
             assert_eq!(unknown.code(), "malformed", "{method} {at}");
             let parameters = operation["parameters"].as_array().unwrap();
             for parameter in parameters.iter().filter(|parameter| parameter["in"] == "query") {
                 let name = parameter["name"].as_str().unwrap();
                 // Refused in any case: a stream would not end.
                 let late = if name == "timeout_ms" { "" } else { "&timeout_ms=0" };
-                let answer = raw::send(server.addr, &method, &format!("{at}?{name}=%00{late}"), &[], b"").await;
-                assert!(!answer.body.contains("there is no parameter"), "{method} {at}: {}", answer.body);
+                let answer =
+                    raw::send(server.addr, &method, &format!("{at}?{name}=%00{late}"), &[], b"")
+                        .await;
+                assert!(
+                    !answer.body.contains("there is no parameter"),
+                    "{method} {at}: {}",
+                    answer.body
+                );
             }
         }
     }
@@ -216,7 +292,9 @@ async fn every_answer_is_described_by_its_own_status() {
     let document = described.json();
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1."));
     for (path, item) in document["paths"].as_object().unwrap() {
-        for (method, operation) in item.as_object().unwrap().iter().filter(|(key, _)| *key != "parameters") {
+        for (method, operation) in
+            item.as_object().unwrap().iter().filter(|(key, _)| *key != "parameters")
+        {
             let responses = operation["responses"].as_object().unwrap();
             assert!(!responses.contains_key("default"), "{method} {path}");
             for status in ["400", "401", "403", "429", "500"] {
@@ -224,9 +302,14 @@ async fn every_answer_is_described_by_its_own_status() {
             }
             let has_body = operation.get("requestBody").is_some();
             assert!(!has_body || responses.contains_key("422"), "{method} {path}");
-            for (status, response) in responses.iter().filter(|(status, _)| status.as_str() >= "300") {
+            for (status, response) in
+                responses.iter().filter(|(status, _)| status.as_str() >= "300")
+            {
                 let content = response["content"].as_object().unwrap();
-                assert!(content.contains_key("application/problem+json"), "{method} {path} {status}");
+                assert!(
+                    content.contains_key("application/problem+json"),
+                    "{method} {path} {status}"
+                );
             }
         }
     }

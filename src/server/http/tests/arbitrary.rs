@@ -4,8 +4,9 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Answer, ApToken, Condition, EndTime, Entry, FailureReason, GroupCount, HiddenOwner, Holder, LeaseId, Meta,
-    Mode, Outcome, Page, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis,
+    Action, Answer, ApToken, Condition, EndTime, Entry, FailureReason, GroupCount, HiddenOwner,
+    Holder, LeaseId, Meta, Mode, Outcome, Page, Provenance, Query, Refusal, Reply, Revision, Token,
+    UnixMillis,
 };
 
 use crate::registry::{CommandFailure, QueryFailure};
@@ -14,7 +15,8 @@ use crate::registry::{CommandFailure, QueryFailure};
 const TIME_MAX: u64 = 253_402_207_200_000;
 
 pub fn ident<T: std::str::FromStr + std::fmt::Debug>() -> impl Strategy<Value = T> {
-    let text = prop_oneof!["[a-z]{1,4}", "[ -~]{1,12}", "\\PC{1,20}", Just("\u{1F600}".repeat(128))];
+    let text =
+        prop_oneof!["[a-z]{1,4}", "[ -~]{1,12}", "\\PC{1,20}", Just("\u{1F600}".repeat(128))];
     text.prop_filter_map("no word", |text: String| text.parse().ok())
 }
 
@@ -22,9 +24,17 @@ fn meta() -> impl Strategy<Value = Meta> {
     prop_oneof![
         Just(Meta::empty()),
         ("\\PC{0,8}", any::<i64>()).prop_map(|(key, n)| {
-            serde_json::json!({ "n": n, "nested": { key: [null, true, "é\"\\\n"] } }).to_string().parse().unwrap()
+            let meta = serde_json::json!({ "n": n, "nested": { key: [null, true, "é\"\\\n"] } });
+            meta.to_string().parse().unwrap()
         }),
-        Just(r#"{"z":1.0,"a":123456789012345678901234567890,"\u00e9":"\ud83d\ude00"}"#.parse().unwrap()),
+        Just(
+            concat!(
+                r#"{"z":1.0,"a":123456789012345678901234567890,"#,
+                r#""\u00e9":"\ud83d\ude00"}"#,
+            )
+            .parse()
+            .unwrap()
+        ),
     ]
 }
 
@@ -36,9 +46,9 @@ fn lease() -> impl Strategy<Value = Option<LeaseId>> {
 pub fn token(mode: Mode) -> BoxedStrategy<Token> {
     match mode {
         Mode::Cp => any::<u64>().prop_map(Token::Cp).boxed(),
-        Mode::Ap => {
-            any::<[u64; 4]>().prop_map(|[hlc, node, run, number]| Token::Ap(ApToken { hlc, node, run, number })).boxed()
-        }
+        Mode::Ap => any::<[u64; 4]>()
+            .prop_map(|[hlc, node, run, number]| Token::Ap(ApToken { hlc, node, run, number }))
+            .boxed(),
     }
 }
 
@@ -53,9 +63,12 @@ pub fn revision(mode: Mode) -> BoxedStrategy<Revision> {
 fn entry(mode: Mode, name: bool) -> impl Strategy<Value = Entry> {
     let holder = match name {
         true => (ident(), ident()).prop_map(|(name, owner)| Holder::Owner(name, owner)).boxed(),
-        false => (ident(), ident()).prop_map(|(group, member)| Holder::Member(group, member)).boxed(),
+        false => {
+            (ident(), ident()).prop_map(|(group, member)| Holder::Member(group, member)).boxed()
+        }
     };
-    let rest = (meta(), lease(), token(mode), revision(mode), any::<u64>(), 0..TIME_MAX, any::<bool>());
+    let rest =
+        (meta(), lease(), token(mode), revision(mode), any::<u64>(), 0..TIME_MAX, any::<bool>());
     (holder, rest).prop_map(|(holder, (meta, lease, token, revision, node, since, hidden))| Entry {
         holder,
         meta,
@@ -92,13 +105,16 @@ fn condition(mode: Mode) -> impl Strategy<Value = Condition> {
 }
 
 /// Generates a command and a possible result.
-pub fn command(mode: Mode) -> impl Strategy<Value = (Action, Result<Reply<Outcome>, CommandFailure>)> {
+pub fn command(
+    mode: Mode,
+) -> impl Strategy<Value = (Action, Result<Reply<Outcome>, CommandFailure>)> {
     let grant = move |name: bool| {
         let hidden = (ident(), token(mode)).prop_map(|(owner, token)| HiddenOwner { owner, token });
         prop_oneof![
             // Only a name has another owner to hide.
-            (entry(mode, name), option::of(hidden))
-                .prop_map(move |(entry, hides)| Outcome::Granted { entry, hides: hides.filter(|_| name) }),
+            (entry(mode, name), option::of(hidden)).prop_map(move |(entry, hides)| {
+                Outcome::Granted { entry, hides: hides.filter(|_| name) }
+            }),
             entry(mode, name).prop_map(|entry| Outcome::Held { entry }),
             refusal(mode, name).prop_map(Outcome::Refused),
         ]
@@ -110,22 +126,27 @@ pub fn command(mode: Mode) -> impl Strategy<Value = (Action, Result<Reply<Outcom
             refusal(mode, name).prop_map(Outcome::Refused),
         ]
     };
-    let register = (ident(), ident(), meta(), lease(), condition(mode))
-        .prop_map(|(name, owner, meta, lease, condition)| Action::Register { name, owner, meta, lease, condition });
-    let join = (ident(), ident(), meta(), lease()).prop_map(|(group, member, meta, lease)| Action::Join {
-        group,
-        member,
-        meta,
-        lease,
-    });
-    let unregister = (ident(), option::of(token(mode))).prop_map(|(name, token)| Action::Unregister { name, token });
-    let leave = (ident(), ident(), option::of(token(mode))).prop_map(|(group, member, token)| Action::Leave {
-        group,
-        member,
-        token,
-    });
-    let said =
-        prop_oneof![(register, grant(true)), (join, grant(false)), (unregister, end(true)), (leave, end(false)),];
+    let register = (ident(), ident(), meta(), lease(), condition(mode)).prop_map(
+        |(name, owner, meta, lease, condition)| Action::Register {
+            name,
+            owner,
+            meta,
+            lease,
+            condition,
+        },
+    );
+    let join = (ident(), ident(), meta(), lease())
+        .prop_map(|(group, member, meta, lease)| Action::Join { group, member, meta, lease });
+    let unregister = (ident(), option::of(token(mode)))
+        .prop_map(|(name, token)| Action::Unregister { name, token });
+    let leave = (ident(), ident(), option::of(token(mode)))
+        .prop_map(|(group, member, token)| Action::Leave { group, member, token });
+    let said = prop_oneof![
+        (register, grant(true)),
+        (join, grant(false)),
+        (unregister, end(true)),
+        (leave, end(false)),
+    ];
     (said, revision(mode), provenance(), failure(mode), 0..3).prop_map(
         |((action, value), revision, provenance, reason, kind)| {
             let result = match kind {
@@ -141,25 +162,24 @@ pub fn command(mode: Mode) -> impl Strategy<Value = (Action, Result<Reply<Outcom
 /// Generates a query and a possible answer.
 pub fn query(mode: Mode) -> impl Strategy<Value = (Query, Result<Reply<Answer>, QueryFailure>)> {
     let found = move |name: bool| {
-        prop_oneof![entry(mode, name).prop_map(Answer::Entry), refusal(mode, name).prop_map(Answer::Refused),]
+        prop_oneof![
+            entry(mode, name).prop_map(Answer::Entry),
+            refusal(mode, name).prop_map(Answer::Refused),
+        ]
     };
     let entries = move |name: bool| {
         (vec(entry(mode, name), 0..4), option::of("\\PC{1,9}"))
             .prop_map(|(entries, next)| Answer::Entries { entries, next })
     };
     let count = (ident(), any::<u64>()).prop_map(|(group, count)| GroupCount { group, count });
-    let groups = (vec(count, 0..4), option::of("\\PC{1,9}")).prop_map(|(groups, next)| Answer::Groups { groups, next });
-    let whereis = (ident(), option::of(token(mode))).prop_map(|(name, token)| Query::Whereis { name, token });
-    let membership = (ident(), ident(), option::of(token(mode))).prop_map(|(group, member, token)| Query::Membership {
-        group,
-        member,
-        token,
-    });
-    let members = (ident(), page(false), option::of(any::<u64>())).prop_map(|(group, page, node)| Query::Members {
-        group,
-        page,
-        node,
-    });
+    let groups = (vec(count, 0..4), option::of("\\PC{1,9}"))
+        .prop_map(|(groups, next)| Answer::Groups { groups, next });
+    let whereis =
+        (ident(), option::of(token(mode))).prop_map(|(name, token)| Query::Whereis { name, token });
+    let membership = (ident(), ident(), option::of(token(mode)))
+        .prop_map(|(group, member, token)| Query::Membership { group, member, token });
+    let members = (ident(), page(false), option::of(any::<u64>()))
+        .prop_map(|(group, page, node)| Query::Members { group, page, node });
     let asked = prop_oneof![
         (whereis, found(true)),
         (membership, found(false)),
@@ -180,7 +200,11 @@ pub fn query(mode: Mode) -> impl Strategy<Value = (Query, Result<Reply<Answer>, 
 
 fn page(prefixed: bool) -> impl Strategy<Value = Page> {
     let prefix = if prefixed { "\\PC{0,9}".boxed() } else { Just(String::new()).boxed() };
-    (prefix, option::of("\\PC{0,9}"), 1..=1_000_usize).prop_map(|(prefix, after, limit)| Page { prefix, after, limit })
+    (prefix, option::of("\\PC{0,9}"), 1..=1_000_usize).prop_map(|(prefix, after, limit)| Page {
+        prefix,
+        after,
+        limit,
+    })
 }
 
 fn failure(mode: Mode) -> impl Strategy<Value = FailureReason> {
@@ -198,6 +222,7 @@ fn failure(mode: Mode) -> impl Strategy<Value = FailureReason> {
 
 fn provenance() -> impl Strategy<Value = Provenance> {
     let share = || option::of((0..9_usize, 0..9_usize));
-    (share(), option::of(any::<bool>()), option::of(any::<u64>()), share())
-        .prop_map(|(peers, is_sure, staleness_ms, acks)| Provenance { peers, is_sure, staleness_ms, acks })
+    (share(), option::of(any::<bool>()), option::of(any::<u64>()), share()).prop_map(
+        |(peers, is_sure, staleness_ms, acks)| Provenance { peers, is_sure, staleness_ms, acks },
+    )
 }

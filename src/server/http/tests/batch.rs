@@ -27,10 +27,14 @@ async fn each_command_has_its_own_status_and_a_refusal_does_not_stop_the_others(
     assert_eq!(answer.status, 200);
     let batch = answer.json();
     let results = batch["results"].as_array().unwrap();
-    let statuses = results.iter().map(|result| result["status"].as_u64().unwrap()).collect::<Vec<_>>();
+    let statuses =
+        results.iter().map(|result| result["status"].as_u64().unwrap()).collect::<Vec<_>>();
     assert_eq!(statuses, [201, 409, 200, 201, 200, 404, 201, 200]);
     assert_eq!(results[0]["entry"]["owner"], "x");
-    assert_eq!((results[1]["code"].as_str(), results[1]["current"]["owner"].as_str()), (Some("name_taken"), Some("x")));
+    assert_eq!(
+        (results[1]["code"].as_str(), results[1]["current"]["owner"].as_str()),
+        (Some("name_taken"), Some("x"))
+    );
     assert_eq!(results[1]["outcome"], "not_applied");
     assert_eq!(results[4]["ended"], "before");
     assert_eq!(results[7]["ended"], "now");
@@ -62,7 +66,11 @@ async fn one_malformed_command_refuses_them_all() {
         let body = format!(r#"{{"commands":[{good},{bad},{good}]}}"#);
         let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
         assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"), "{bad}");
-        assert!(answer.json()["detail"].as_str().unwrap().starts_with("commands[1]: "), "{}", answer.body);
+        assert!(
+            answer.json()["detail"].as_str().unwrap().starts_with("commands[1]: "),
+            "{}",
+            answer.body
+        );
         assert_eq!(answer.json()["outcome"], "not_applied");
     }
     let many = |n: usize| format!(r#"{{"commands":[{}]}}"#, vec![good; n].join(","));
@@ -84,7 +92,9 @@ async fn one_malformed_command_refuses_them_all() {
     *cp.batched.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1_000).as_bytes()).await;
     assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(false)));
-    let Some(Asked::Batch(actions)) = cp.asked.lock().unwrap().take() else { panic!("nothing was asked") };
+    let Some(Asked::Batch(actions)) = cp.asked.lock().unwrap().take() else {
+        panic!("nothing was asked")
+    };
     assert_eq!(actions.len(), 1_000);
     *cp.batched.lock().unwrap() = Err(CommandFailure::NotApplied(FailureReason::NoLeader));
     let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1).as_bytes()).await;
@@ -109,13 +119,20 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
                 (action, outcome)
             };
             let commands = vec(command(mode).prop_map(outcome), 1..5);
-            let mut runner = TestRunner::new(Config { cases: 200, failure_persistence: None, ..Config::default() });
+            let mut runner = TestRunner::new(Config {
+                cases: 200,
+                failure_persistence: None,
+                ..Config::default()
+            });
             let check = |said: Vec<(Action, Outcome)>| {
                 let (actions, outcomes): (Vec<_>, Vec<_>) = said.into_iter().unzip();
                 let sent = batch::commands(&actions).unwrap();
                 let read: BatchBody = serde_json::from_slice(&sent).unwrap();
-                let back =
-                    read.commands.iter().map(|item| batch::read_command(mode, item).unwrap()).collect::<Vec<_>>();
+                let back = read
+                    .commands
+                    .iter()
+                    .map(|item| batch::read_command(mode, item).unwrap())
+                    .collect::<Vec<_>>();
                 prop_assert_eq!(&back, &actions);
                 let revision = match mode {
                     Mode::Cp => quorate_api::Revision::Cp(1),

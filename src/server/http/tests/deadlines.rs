@@ -24,11 +24,14 @@ fn unregister() -> Action {
 async fn a_registry_that_never_answers_makes_commands_unknown_and_queries_late() {
     let server = Server::start(silent()).await;
     let began = Instant::now();
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a?timeout_ms=100", &[], br#"{"owner":"x"}"#).await;
+    let answer =
+        raw::send(server.addr, "PUT", "/v1/cp/names/a?timeout_ms=100", &[], br#"{"owner":"x"}"#)
+            .await;
     assert_eq!((answer.status, answer.code().as_str()), (504, "timeout"));
     assert_eq!(answer.json()["outcome"], "unknown");
     assert_eq!(answer.json()["retryable"], false);
-    let answer = raw::send(server.addr, "DELETE", "/v1/cp/names/a?token=1&timeout_ms=100", &[], b"").await;
+    let answer =
+        raw::send(server.addr, "DELETE", "/v1/cp/names/a?token=1&timeout_ms=100", &[], b"").await;
     assert_eq!(answer.json()["retryable"], true);
     let answer = raw::send(server.addr, "GET", "/v1/ap/names/a?timeout_ms=100", &[], b"").await;
     assert_eq!((answer.status, answer.code().as_str()), (504, "timeout"));
@@ -41,7 +44,8 @@ async fn a_registry_that_never_answers_makes_commands_unknown_and_queries_late()
 #[tokio::test]
 async fn a_stalled_body_times_out() {
     let server = Server::start(reference()).await;
-    let head = "PUT /v1/cp/names/a?timeout_ms=100 HTTP/1.1\r\nHost: x\r\nContent-Length: 50\r\n\r\n{\"owner\"";
+    let head = "PUT /v1/cp/names/a?timeout_ms=100 HTTP/1.1\r\nHost: x\r\nContent-Length: 50\r\n\r\n\
+        {\"owner\"";
     let answer = raw::exchange(server.addr, head.as_bytes()).await;
     assert_eq!((answer.status, answer.code().as_str()), (408, "body_late"));
     assert_eq!(answer.json()["outcome"], "not_applied");
@@ -125,7 +129,10 @@ async fn requests_beyond_the_limit_are_refused_except_health_checks_and_heals() 
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let refused = caller.call(Call::execute(Mode::Cp, &action), &options).await;
-        assert_eq!(refused, Err(CommandError::NotApplied(Cause::Server(FailureReason::Overloaded))));
+        assert_eq!(
+            refused,
+            Err(CommandError::NotApplied(Cause::Server(FailureReason::Overloaded)))
+        );
         let answer = raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await;
         assert_eq!((answer.status, answer.header("retry-after")), (429, Some("1")));
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
@@ -140,7 +147,9 @@ async fn requests_beyond_the_limit_are_refused_except_health_checks_and_heals() 
     assert!(matches!(two, Err(CommandError::Unknown(_))), "{two:?}");
     // Their permits are free again by their deadlines. A caller that has hung up looks like one
     // that has only closed its side, and still waits for its answer.
-    let is_free = async { while raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status != 200 {} };
+    let is_free = async {
+        while raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status != 200 {}
+    };
     tokio::time::timeout(Duration::from_secs(5), is_free).await.unwrap();
 }
 
@@ -149,9 +158,10 @@ async fn a_stopping_server_answers_what_it_has_begun() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(serve_with(ServeOptions::default(), listener, router(silent()), async {
-        let _ = stopped.await;
-    }));
+    let serving =
+        tokio::spawn(serve_with(ServeOptions::default(), listener, router(silent()), async {
+            let _ = stopped.await;
+        }));
     let mut idle = TcpStream::connect(addr).await.unwrap();
     let call = raw::send(addr, "GET", "/v1/cp/names/a?timeout_ms=300", &[], b"");
     let stopping = async {

@@ -16,7 +16,11 @@ const PATH: &str = "/v1/cp/groups/web/http_sd";
 /// Joins `count` members, each with this meta.
 async fn join(server: &Server, count: usize, meta: impl Fn(usize) -> serde_json::Value) {
     for first in (0..count).step_by(1_000) {
-        let member = |at| json!({"join": {"group": "web", "member": format!("10.0.0.5:{at}"), "meta": meta(at)}});
+        let member = |at| {
+            json!({
+                "join": {"group": "web", "member": format!("10.0.0.5:{at}"), "meta": meta(at)},
+            })
+        };
         let commands = (first + 1..=count.min(first + 1_000)).map(member).collect::<Vec<_>>();
         let body = json!({ "commands": commands }).to_string();
         let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
@@ -35,8 +39,14 @@ async fn prometheus_gets_all_members_of_a_group_at_once() {
     let groups = groups.as_array().unwrap();
     assert_eq!(groups.len(), 2, "one for each rack");
     let targets = groups.iter().flat_map(|group| group["targets"].as_array().unwrap());
-    assert_eq!(targets.map(|target| target.as_str().unwrap()).collect::<BTreeSet<_>>().len(), 2_500);
-    assert_eq!(groups[1]["labels"], json!({"__meta_quorate_group": "web", "__meta_quorate_meta_rack": "1"}));
+    assert_eq!(
+        targets.map(|target| target.as_str().unwrap()).collect::<BTreeSet<_>>().len(),
+        2_500
+    );
+    assert_eq!(
+        groups[1]["labels"],
+        json!({"__meta_quorate_group": "web", "__meta_quorate_meta_rack": "1"})
+    );
 }
 
 #[tokio::test]
@@ -44,7 +54,8 @@ async fn a_list_that_is_not_whole_is_an_error() {
     let table = Arc::new(Reference::default());
     let roomy = Server::start(state(table.clone(), Scripted::new(Mode::Ap))).await;
     join(&roomy, 1_500, |at| json!({"id": at})).await;
-    let api = router(HttpState { max_body_bytes: 100_000, ..state(table, Scripted::new(Mode::Ap)) });
+    let api =
+        router(HttpState { max_body_bytes: 100_000, ..state(table, Scripted::new(Mode::Ap)) });
     let server = Server::start_with(ServeOptions::default(), api).await;
     let answer = raw::send(server.addr, "GET", PATH, &[], b"").await;
     assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
@@ -61,13 +72,25 @@ async fn a_list_is_refused_if_any_of_its_pages_is_unsure() {
     {
         *ap.first_answers.lock().unwrap() = (0..3)
             .map(|page| Reply {
-                value: Answer::Entries { entries: Vec::new(), next: (page < 2).then(|| page.to_string()) },
+                value: Answer::Entries {
+                    entries: Vec::new(),
+                    next: (page < 2).then(|| page.to_string()),
+                },
                 revision: Revision::Ap("1".into()),
-                provenance: Provenance { is_sure: Some(page != unsure_page), ..Provenance::default() },
+                provenance: Provenance {
+                    is_sure: Some(page != unsure_page),
+                    ..Provenance::default()
+                },
             })
             .collect();
-        let answer = raw::send(server.addr, "GET", &format!("/v1/ap/groups/web/http_sd{query}"), &[], b"").await;
+        let answer =
+            raw::send(server.addr, "GET", &format!("/v1/ap/groups/web/http_sd{query}"), &[], b"")
+                .await;
         let is_sure = if unsure_page < 3 { "false" } else { "true" };
-        assert_eq!((answer.status, answer.header("quorate-sure")), (status, Some(is_sure)), "page {unsure_page}");
+        assert_eq!(
+            (answer.status, answer.header("quorate-sure")),
+            (status, Some(is_sure)),
+            "page {unsure_page}"
+        );
     }
 }

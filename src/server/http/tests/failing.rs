@@ -8,9 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{
-    Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason, Faults, Holder,
-    KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId, Refusal, RegistryUsage, RejectedStatus, Reply,
-    Revision, Token, WatchRequest,
+    Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason,
+    Faults, Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId, Refusal,
+    RegistryUsage, RejectedStatus, Reply, Revision, Token, WatchRequest,
 };
 use test_support::raw;
 use tokio::time::Instant;
@@ -20,7 +20,8 @@ use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, Membershi
 use crate::http::HttpState;
 use crate::messages::{InboxReader, Messaging};
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchStream,
 };
 use crate::service::Backends;
 
@@ -52,7 +53,9 @@ impl Broken {
     /// Returns the failure for commands, some of which may have been applied.
     async fn failure(&self) -> CommandFailure {
         match self.reason().await {
-            reason @ (FailureReason::Timeout | FailureReason::Internal(_)) => CommandFailure::Unknown(reason),
+            reason @ (FailureReason::Timeout | FailureReason::Internal(_)) => {
+                CommandFailure::Unknown(reason)
+            }
             reason => CommandFailure::NotApplied(reason),
         }
     }
@@ -64,7 +67,11 @@ impl Registry for Broken {
         self.0
     }
 
-    async fn execute(&self, _: Action, _: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        _: Action,
+        _: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         Err(self.failure().await)
     }
 
@@ -72,7 +79,11 @@ impl Registry for Broken {
         Err(QueryFailure(self.reason().await))
     }
 
-    async fn batch(&self, _: Vec<Action>, _: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+    async fn batch(
+        &self,
+        _: Vec<Action>,
+        _: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         Err(self.failure().await)
     }
 
@@ -84,7 +95,11 @@ impl Registry for Broken {
         Err(self.failure().await)
     }
 
-    async fn watch(&self, _: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        _: WatchRequest,
+        _: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         Err(WatchFailure::Failed(self.reason().await))
     }
 
@@ -99,7 +114,13 @@ impl Registry for Broken {
 
 #[async_trait]
 impl Messaging for Broken {
-    async fn send(&self, _: Mode, _: Recipient, _: Arc<str>, _: Instant) -> Result<Reply<Option<u64>>, CommandFailure> {
+    async fn send(
+        &self,
+        _: Mode,
+        _: Recipient,
+        _: Arc<str>,
+        _: Instant,
+    ) -> Result<Reply<Option<u64>>, CommandFailure> {
         Err(self.failure().await)
     }
 
@@ -153,7 +174,11 @@ impl Cluster for Broken {
     }
 
     // These two answer at once or not at all.
-    fn conflicts(&self, _: Option<&RecordId>, _: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+    fn conflicts(
+        &self,
+        _: Option<&RecordId>,
+        _: usize,
+    ) -> Result<Vec<ConflictRecord>, FailureReason> {
         Err(self.1.clone().unwrap_or(FailureReason::Starting))
     }
 
@@ -176,7 +201,11 @@ impl Cluster for Broken {
 
 fn broken(reason: Option<FailureReason>) -> HttpState {
     let of = |mode| Arc::new(Broken(mode, reason.clone()));
-    state_of(Backends { messages: of(Mode::Cp), cluster: of(Mode::Cp), ..backends(of(Mode::Cp), of(Mode::Ap)) })
+    state_of(Backends {
+        messages: of(Mode::Cp),
+        cluster: of(Mode::Cp),
+        ..backends(of(Mode::Cp), of(Mode::Ap))
+    })
 }
 
 /// Returns every described route that may fail, in both modes: the method, the path template, and a
@@ -229,7 +258,9 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
     for (reason, status, code) in reasons {
         let server = Server::start(broken(Some(reason))).await;
         for (method, path, asked) in &routes {
-            let answer = raw::send(server.addr, method, asked, &[], valid_body(method, path).as_bytes()).await;
+            let answer =
+                raw::send(server.addr, method, asked, &[], valid_body(method, path).as_bytes())
+                    .await;
             let status = match path.as_str() {
                 // It may have been started, whatever happened since.
                 "/v1/cluster/snapshot" if status != 500 => 504,
@@ -241,7 +272,11 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
                 "/v1/{mode}/delete-prefix" if status == 504 => 503,
                 _ => status,
             };
-            assert_eq!((answer.status, answer.code().as_str()), (status, code), "{method} {asked}: {answer:?}");
+            assert_eq!(
+                (answer.status, answer.code().as_str()),
+                (status, code),
+                "{method} {asked}: {answer:?}"
+            );
             assert_eq!(answer.header("location"), None, "{method} {asked}");
         }
     }
@@ -261,7 +296,11 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
             let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
             let answer = answer.unwrap_or_else(|_| panic!("{method} {asked} is still waiting"));
             let at_once = asked.contains("/conflicts");
-            assert_eq!(answer.code(), if at_once { "starting" } else { "timeout" }, "{method} {asked}: {answer:?}");
+            assert_eq!(
+                answer.code(),
+                if at_once { "starting" } else { "timeout" },
+                "{method} {asked}: {answer:?}"
+            );
         }
     };
     join_all(routes.iter().map(ask)).await;

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Answer, ConflictRecord, Contender, EndTime, FailureReason, KeepAliveReply, LeaseInfo, LeaseStatus, Mode,
-    Outcome, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token, UnixMillis, lease,
+    Action, Answer, ConflictRecord, Contender, EndTime, FailureReason, KeepAliveReply, LeaseInfo,
+    LeaseStatus, Mode, Outcome, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
+    UnixMillis, lease,
 };
 use test_support::raw::{self, Answer as Http};
 
@@ -29,7 +30,11 @@ fn kept(expires_in_ms: u64) -> KeepAliveReply {
 }
 
 fn record(id: &str) -> ConflictRecord {
-    let contender = |owner: &str, token| Contender { owner: owner.parse().unwrap(), token: Token::Cp(token), node: 2 };
+    let contender = |owner: &str, token| Contender {
+        owner: owner.parse().unwrap(),
+        token: Token::Cp(token),
+        node: 2,
+    };
     ConflictRecord {
         id: id.parse().unwrap(),
         name: "billing".parse().unwrap(),
@@ -49,7 +54,8 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
     assert_eq!(answer.status, 201);
     assert_eq!(answer.body, r#"{"lease":"l","ttl_ms":5000,"expires_in_ms":5000}"#);
     assert_eq!(answer.header("quorate-revision"), Some("9"));
-    let action = Action::CreateLease { lease: Some("l".parse().unwrap()), ttl_ms: 5_000, credential: None };
+    let action =
+        Action::CreateLease { lease: Some("l".parse().unwrap()), ttl_ms: 5_000, credential: None };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(action)));
 
     let held = Outcome::LeaseHeld { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
@@ -114,24 +120,42 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
         lost: vec![record("c1"), record("c2")],
     };
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(lost.clone())]));
-    let answer = send(&server, "POST", "/v1/cp/leases/a%2Fb/keepalive", r#"{"tokens":["8"],"seen":["c0","c9"]}"#).await;
+    let answer = send(
+        &server,
+        "POST",
+        "/v1/cp/leases/a%2Fb/keepalive",
+        r#"{"tokens":["8"],"seen":["c0","c9"]}"#,
+    )
+    .await;
     assert_eq!(answer.status, 200);
     assert_eq!(lease::read_kept_alive(Mode::Cp, answer.body.as_bytes()).unwrap(), lost);
     assert_eq!(answer.json()["digest"], "7902699be42c8a8e");
     assert_eq!(answer.json()["lost"][0]["winner"]["token"], "2");
     let seen: Vec<RecordId> = vec!["c0".parse().unwrap(), "c9".parse().unwrap()];
-    assert_eq!(lease::keep_alive(&[Token::Cp(8)], &seen), br#"{"tokens":["8"],"seen":["c0","c9"]}"#);
-    let keep = KeepAlive { leases: vec!["a/b".parse().unwrap()], tokens: vec![Token::Cp(8)], seen, by: None };
+    assert_eq!(
+        lease::keep_alive(&[Token::Cp(8)], &seen),
+        br#"{"tokens":["8"],"seen":["c0","c9"]}"#
+    );
+    let keep = KeepAlive {
+        leases: vec!["a/b".parse().unwrap()],
+        tokens: vec![Token::Cp(8)],
+        seen,
+        by: None,
+    };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
     // A script names its token, and needs only the status.
     for (token, status) in [("7", 200), ("8", 412), ("9", 412), ("x", 400)] {
-        let answer = send(&server, "POST", &format!("/v1/cp/leases/l/keepalive?token={token}"), "").await;
+        let answer =
+            send(&server, "POST", &format!("/v1/cp/leases/l/keepalive?token={token}"), "").await;
         assert_eq!(answer.status, status, "{token}");
     }
     // A keep-alive needs no body, and its answer omits empty fields.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(7))]));
     let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
-    assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"expires_in_ms":7,"digest":"0000000000000000"}"#));
+    assert_eq!(
+        (answer.status, answer.body.as_str()),
+        (200, r#"{"expires_in_ms":7,"digest":"0000000000000000"}"#)
+    );
 
     for (refusal, status, code) in [
         (Refusal::LeaseUnknown, 404, "lease_unknown"),
@@ -146,9 +170,15 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
     *cp.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::NoQuorum));
     let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
     assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(true)));
-    for (body, status) in [(r#"{"seen":["a b"]}"#, 400), (r#"{"seen":"c"}"#, 422), ("[]", 422), ("{", 400)] {
+    for (body, status) in
+        [(r#"{"seen":["a b"]}"#, 400), (r#"{"seen":"c"}"#, 422), ("[]", 422), ("{", 400)]
+    {
         let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", body).await;
-        assert_eq!((answer.status, answer.json()["outcome"].as_str()), (status, Some("not_applied")), "{body}");
+        assert_eq!(
+            (answer.status, answer.json()["outcome"].as_str()),
+            (status, Some("not_applied")),
+            "{body}"
+        );
     }
 }
 
@@ -156,7 +186,11 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
 async fn a_bulk_keep_alive_has_one_result_per_lease() {
     let (server, cp) = scripted().await;
     let results = vec![
-        Ok(KeepAliveReply { lost: vec![record("c1")], digest: [7].into_iter().collect(), ..kept(5) }),
+        Ok(KeepAliveReply {
+            lost: vec![record("c1")],
+            digest: [7].into_iter().collect(),
+            ..kept(5)
+        }),
         Err(Refusal::LeaseExpired),
         Err(Refusal::LeaseUnknown),
     ];
@@ -165,14 +199,24 @@ async fn a_bulk_keep_alive_has_one_result_per_lease() {
     let sent = lease::keep_alive_each(&leases, &[]);
     let answer = raw::send(server.addr, "POST", "/v1/cp/leases/keepalive", &[], &sent).await;
     assert_eq!(answer.status, 200);
-    assert_eq!(lease::read_kept_alive_each(Mode::Cp, &leases, answer.body.as_bytes()).unwrap(), results);
+    assert_eq!(
+        lease::read_kept_alive_each(Mode::Cp, &leases, answer.body.as_bytes()).unwrap(),
+        results
+    );
     assert!(lease::read_kept_alive_each(Mode::Cp, &leases[..2], answer.body.as_bytes()).is_err());
     let results = &answer.json()["results"];
     assert_eq!(
-        (results[0]["status"].as_u64(), results[1]["status"].as_u64(), results[2]["status"].as_u64()),
+        (
+            results[0]["status"].as_u64(),
+            results[1]["status"].as_u64(),
+            results[2]["status"].as_u64()
+        ),
         (Some(200), Some(410), Some(404))
     );
-    assert_eq!((results[1]["lease"].as_str(), results[1]["code"].as_str()), (Some("b"), Some("lease_expired")));
+    assert_eq!(
+        (results[1]["lease"].as_str(), results[1]["code"].as_str()),
+        (Some("b"), Some("lease_expired"))
+    );
     let keep = KeepAlive { leases: leases.to_vec(), ..KeepAlive::default() };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
 
@@ -196,7 +240,12 @@ async fn a_bulk_keep_alive_has_one_result_per_lease() {
 async fn leases_are_read_listed_and_revoked() {
     let (server, cp) = scripted().await;
     let info = LeaseInfo { lease: "l".parse().unwrap(), ttl_ms: 5_000, credential: None };
-    let status = LeaseStatus { info: info.clone(), expires_in_ms: 3, entries: Vec::new(), next: Some("name:x".into()) };
+    let status = LeaseStatus {
+        info: info.clone(),
+        expires_in_ms: 3,
+        entries: Vec::new(),
+        next: Some("name:x".into()),
+    };
     *cp.answer.lock().unwrap() = Ok(reply(Answer::Lease(status.clone())));
     let answer = send(&server, "GET", "/v1/cp/leases/l?limit=2&after=name:a", "").await;
     assert_eq!(answer.status, 200);
@@ -205,9 +254,13 @@ async fn leases_are_read_listed_and_revoked() {
     let asked = Query::Lease { lease: "l".parse().unwrap(), page };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Query(asked)));
 
-    *cp.answer.lock().unwrap() = Ok(reply(Answer::Leases { leases: vec![info], next: Some("l".into()) }));
+    *cp.answer.lock().unwrap() =
+        Ok(reply(Answer::Leases { leases: vec![info], next: Some("l".into()) }));
     let answer = send(&server, "GET", "/v1/cp/leases?after=k", "").await;
-    assert_eq!(answer.body, r#"{"leases":[{"lease":"l","ttl_ms":5000,"credential":null}],"next":"l","revision":"9"}"#);
+    assert_eq!(
+        answer.body,
+        r#"{"leases":[{"lease":"l","ttl_ms":5000,"credential":null}],"next":"l","revision":"9"}"#
+    );
     *cp.answer.lock().unwrap() = Ok(reply(Answer::Refused(Refusal::LeaseUnknown)));
     let answer = send(&server, "GET", "/v1/cp/leases/l", "").await;
     assert_eq!((answer.status, answer.code().as_str()), (404, "lease_unknown"));
@@ -221,7 +274,8 @@ async fn leases_are_read_listed_and_revoked() {
     *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let answer = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
     assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(true)));
-    let answer = raw::send(server.addr, "DELETE", "/v1/cp/leases/l", &[("If-Match", "*")], b"").await;
+    let answer =
+        raw::send(server.addr, "DELETE", "/v1/cp/leases/l", &[("If-Match", "*")], b"").await;
     assert_eq!(answer.status, 400);
 }
 
@@ -236,7 +290,9 @@ async fn a_node_of_ap_may_not_have_heard_of_a_lease_yet() {
     for (mode, retryable) in [("cp", false), ("ap", true)] {
         let answer = send(&server, "POST", &format!("/v1/{mode}/leases/l/keepalive"), "").await;
         assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (404, Some(retryable)));
-        let answer = send(&server, "POST", &format!("/v1/{mode}/leases/keepalive"), r#"{"leases":["l"]}"#).await;
+        let answer =
+            send(&server, "POST", &format!("/v1/{mode}/leases/keepalive"), r#"{"leases":["l"]}"#)
+                .await;
         assert_eq!(answer.json()["results"][0]["retryable"].as_bool(), Some(retryable));
     }
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use quorate_api::{Answer, Entry, Holder, Mode, Outcome, Provenance, Refusal, Reply, Revision, Token, UnixMillis};
+use quorate_api::{
+    Answer, Entry, Holder, Mode, Outcome, Provenance, Refusal, Reply, Revision, Token, UnixMillis,
+};
 use test_support::raw;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -52,7 +54,10 @@ pub async fn unread(addr: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(8 * 1024).unwrap();
     let mut stream = socket.connect(addr).await.unwrap();
-    stream.write_all(b"GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
+    stream
+        .write_all(b"GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
     assert_eq!(timeout(SOON, stream.read_u8()).await.unwrap().unwrap(), b'H');
     stream
 }
@@ -60,7 +65,8 @@ pub async fn unread(addr: SocketAddr) -> TcpStream {
 /// Starts a registration, sends this part of the body, and stops.
 async fn begun(addr: SocketAddr, headers: &str, part: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(addr).await.unwrap();
-    let head = format!("PUT /v1/cp/names/a?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n");
+    let head =
+        format!("PUT /v1/cp/names/a?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
     stream.write_all(part).await.unwrap();
     stream
@@ -76,19 +82,26 @@ async fn until(mut status: impl AsyncFnMut() -> u16, wanted: u16) {
 
 #[tokio::test]
 async fn only_received_body_bytes_count_against_the_limit() {
-    let server =
-        Server::start_with(ServeOptions::default(), router(HttpState { max_body_bytes: 1 << 20, ..reference() })).await;
+    let server = Server::start_with(
+        ServeOptions::default(),
+        router(HttpState { max_body_bytes: 1 << 20, ..reference() }),
+    )
+    .await;
     let put = async || raw::send(server.addr, "PUT", "/v1/cp/names/b", &[], OWNER).await;
     let mut silent = Vec::new();
     for at in 0..300 {
-        let length = if at % 2 == 0 { "Transfer-Encoding: chunked" } else { "Content-Length: 1048576" };
+        let length =
+            if at % 2 == 0 { "Transfer-Encoding: chunked" } else { "Content-Length: 1048576" };
         silent.push(begun(server.addr, length, b"").await);
     }
     assert_eq!(put().await.status, 201);
     let slow = begun(server.addr, "Content-Length: 1048576", &vec![b' '; (1 << 20) - 1]).await;
     until(async || put().await.status, 429).await;
     let refused = put().await;
-    assert_eq!((refused.code().as_str(), refused.json()["outcome"].as_str()), ("overloaded", Some("not_applied")));
+    assert_eq!(
+        (refused.code().as_str(), refused.json()["outcome"].as_str()),
+        ("overloaded", Some("not_applied"))
+    );
     // Requests without a body pass.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
     drop(slow);
@@ -110,7 +123,9 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
     let api = router(with_credentials(state, credentials));
     let server = Server::start_with(ServeOptions::default(), api).await;
     let put = async |bearer: &str| {
-        raw::send(server.addr, "PUT", "/v1/cp/names/b", &[("Authorization", bearer)], OWNER).await.status
+        raw::send(server.addr, "PUT", "/v1/cp/names/b", &[("Authorization", bearer)], OWNER)
+            .await
+            .status
     };
     let head = format!("Authorization: {team}\r\nContent-Length: 1048576");
     assert_eq!(put(&other).await, 201);
@@ -136,13 +151,22 @@ async fn a_caller_who_may_not_write_there_is_refused_before_the_body_comes() {
         admin: false,
     });
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&created.line).unwrap()));
-    let server = Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials))).await;
-    for path in ["v1/names/x", "v1/cp/names/x", "v1/cp/groups/x/members/m", "v1/ap/names/names/messages"] {
+    let server = Server::start_with(
+        ServeOptions::default(),
+        router(with_credentials(reference(), credentials)),
+    )
+    .await;
+    for path in
+        ["v1/names/x", "v1/cp/names/x", "v1/cp/groups/x/members/m", "v1/ap/names/names/messages"]
+    {
         let method = if path.ends_with("messages") { "POST" } else { "PUT" };
-        let head =
-            format!("{method} /{path}?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {}", created.token);
+        let head = format!(
+            "{method} /{path}?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {}",
+            created.token
+        );
         let silent = format!("{head}\r\nContent-Length: 10\r\n\r\n");
-        let answer = timeout(SOON, raw::exchange(server.addr, silent.as_bytes())).await.expect(path);
+        let answer =
+            timeout(SOON, raw::exchange(server.addr, silent.as_bytes())).await.expect(path);
         assert_eq!((answer.status, answer.code().as_str()), (403, "forbidden"), "{path}");
     }
 }
@@ -159,12 +183,18 @@ async fn queries_are_refused_while_unread_answers_fill_the_limit() {
     assert_eq!((refused.status, refused.code().as_str()), (429, "overloaded"));
     // A batch's answer may be long, so room for it is reserved before anything is applied.
     let batch = async |len: usize| {
-        let body = format!(r#"{{"commands":[{}]}}"#, vec![r#"{"unregister":{"name":"a"}}"#; len].join(","));
+        let body = format!(
+            r#"{{"commands":[{}]}}"#,
+            vec![r#"{"unregister":{"name":"a"}}"#; len].join(",")
+        );
         raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await
     };
     cp.asked.lock().unwrap().take();
     let refused = batch(1_000).await;
-    assert_eq!((refused.code().as_str(), refused.json()["outcome"].as_str()), ("overloaded", Some("not_applied")));
+    assert_eq!(
+        (refused.code().as_str(), refused.json()["outcome"].as_str()),
+        ("overloaded", Some("not_applied"))
+    );
     assert_eq!(cp.asked.lock().unwrap().take(), None);
     assert_eq!(batch(1).await.code(), "starting");
     drop(held);
@@ -185,10 +215,14 @@ async fn a_command_is_answered_although_there_is_no_room_for_the_answer() {
 #[tokio::test]
 async fn the_refusals_of_a_batch_bring_a_mebibyte_of_metas_at_most() {
     let cp = Scripted::new(Mode::Cp);
-    *cp.batched.lock().unwrap() =
-        Ok(reply((0..100).map(|at| Outcome::Refused(Refusal::NameTaken { current: entry(at) })).collect()));
+    *cp.batched.lock().unwrap() = Ok(reply(
+        (0..100).map(|at| Outcome::Refused(Refusal::NameTaken { current: entry(at) })).collect(),
+    ));
     let server = Server::start(state(cp, Scripted::new(Mode::Ap))).await;
-    let body = format!(r#"{{"commands":[{}]}}"#, vec![r#"{"register":{"name":"a","owner":"o"}}"#; 100].join(","));
+    let body = format!(
+        r#"{{"commands":[{}]}}"#,
+        vec![r#"{"register":{"name":"a","owner":"o"}}"#; 100].join(",")
+    );
     let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
     let body = answer.json();
     let metas = body["results"].as_array().unwrap().iter().map(|result| &result["current"]["meta"]);

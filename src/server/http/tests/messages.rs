@@ -15,10 +15,14 @@ async fn send(server: &Server, path: &str, body: &str) -> raw::Answer {
 #[tokio::test]
 async fn a_message_goes_from_its_sender_to_every_inbox() {
     let server = Server::start(reference()).await;
-    assert_eq!(send(&server, "/v1/cp/names/n/messages", r#"{"message": {"a": 1}}"#).await.body, r#"{"receivers":0}"#);
+    assert_eq!(
+        send(&server, "/v1/cp/names/n/messages", r#"{"message": {"a": 1}}"#).await.body,
+        r#"{"receivers":0}"#
+    );
     let mut one = Stream::open(server.addr, "/v1/cp/inbox/n", &[]).await;
     let mut two = Stream::open(server.addr, "/v1/cp/inbox/n", &[]).await;
-    for header in ["content-type: text/event-stream", "cache-control: no-store", "quorate-mode: cp"] {
+    for header in ["content-type: text/event-stream", "cache-control: no-store", "quorate-mode: cp"]
+    {
         assert!(one.head.contains(header), "{}", one.head);
     }
     let text = "{\"message\": [1.50, \"a\\nb\",\n null] }";
@@ -96,8 +100,14 @@ async fn an_inbox_counts_against_the_stream_limit() {
 async fn metas_and_messages_that_would_break_a_reader_are_refused() {
     let server = Server::start(reference()).await;
     let nested = |levels: usize| format!("{}1{}", "[".repeat(levels), "]".repeat(levels));
-    let good = ["5e-324", "-1.7976931348623157e308", &"9".repeat(100), r#""\ud83d\ude00 \" \\""#, &nested(31)]
-        .map(str::to_owned);
+    let good = [
+        "5e-324",
+        "-1.7976931348623157e308",
+        &"9".repeat(100),
+        r#""\ud83d\ude00 \" \\""#,
+        &nested(31),
+    ]
+    .map(str::to_owned);
     let bad = [
         format!("1{}e-20", "0".repeat(320)),
         format!("0e{}", "9".repeat(40)),
@@ -111,12 +121,23 @@ async fn metas_and_messages_that_would_break_a_reader_are_refused() {
     ];
     // What a string has in it is neither a number nor a level.
     let text = format!("\"{} 1e999\"", "[".repeat(200));
-    let cases = good.iter().chain([&text]).map(|value| (value, 200)).chain(bad.iter().map(|value| (value, 422)));
+    let cases = good
+        .iter()
+        .chain([&text])
+        .map(|value| (value, 200))
+        .chain(bad.iter().map(|value| (value, 422)));
     raw::send(server.addr, "PUT", "/v1/cp/groups/g/members/m", &[], b"").await;
     for (value, status) in cases {
         for (method, path, key) in [("PUT", "members/m", "meta"), ("POST", "messages", "message")] {
             let body = format!(r#"{{"{key}":{{"a":{value}}}}}"#);
-            let answer = raw::send(server.addr, method, &format!("/v1/cp/groups/g/{path}"), &[], body.as_bytes()).await;
+            let answer = raw::send(
+                server.addr,
+                method,
+                &format!("/v1/cp/groups/g/{path}"),
+                &[],
+                body.as_bytes(),
+            )
+            .await;
             assert_eq!(answer.status, status, "{key} {value}: {}", answer.body);
         }
     }

@@ -3,7 +3,10 @@
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
-use quorate_api::{Action, Answer, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, Outcome, Provenance, Reply, Revision};
+use quorate_api::{
+    Action, Answer, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, Outcome, Provenance, Reply,
+    Revision,
+};
 use serde_json::{Value, json};
 
 use super::support::{Asked, Scripted, reference, state};
@@ -14,11 +17,22 @@ use crate::service::Principal;
 
 fn caller(name: &str, read: &[&str], write: &[&str], admin: bool) -> Principal {
     let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-    Principal::with(Rights { name: name.parse().unwrap(), read: texts(read), write: texts(write), admin })
+    Principal::with(Rights {
+        name: name.parse().unwrap(),
+        read: texts(read),
+        write: texts(write),
+        admin,
+    })
 }
 
 /// Sends a request, and returns the status and body of the answer.
-async fn send(api: &HttpApi, caller: &Principal, method: Method, path: &str, body: &str) -> (u16, Value) {
+async fn send(
+    api: &HttpApi,
+    caller: &Principal,
+    method: Method,
+    path: &str,
+    body: &str,
+) -> (u16, Value) {
     let request = Request::builder().method(method).uri(path).extension(caller.clone());
     let response = api.answer(request.body(Body::from(body.to_owned())).unwrap()).await;
     let status = response.status().as_u16();
@@ -39,7 +53,8 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     assert_eq!(send(&api, &team, Method::GET, "/v1/cp/names/team%2Fa", "").await.0, 200);
     assert_eq!(send(&api, &team, Method::GET, "/v1/cp/names/shared%2Fa", "").await.0, 404);
     assert_eq!(send(&api, &team, Method::PUT, "/v1/cp/groups/team%2Fg/members/m", "").await.0, 201);
-    let batch = |name: &str| format!(r#"{{"commands":[{{"register":{{"name":"{name}","owner":"x"}}}}]}}"#);
+    let batch =
+        |name: &str| format!(r#"{{"commands":[{{"register":{{"name":"{name}","owner":"x"}}}}]}}"#);
     assert_eq!(send(&api, &team, Method::POST, "/v1/cp/batch", &batch("team/b")).await.0, 200);
     for (method, path, body) in [
         (Method::PUT, "/v1/cp/names/shared%2Fa", owner),
@@ -62,7 +77,10 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     }
     assert_eq!(send(&api, &team, Method::GET, "/v1/faults", "").await.0, 200);
     let (_, conflicts) = send(&api, &team, Method::GET, "/v1/ap/conflicts?limit=1", "").await;
-    assert_eq!((conflicts["conflicts"].as_array().unwrap().len(), conflicts["next"].as_str()), (0, None));
+    assert_eq!(
+        (conflicts["conflicts"].as_array().unwrap().len(), conflicts["next"].as_str()),
+        (0, None)
+    );
     let admin = caller("root", &[], &[], true);
     assert_eq!(send(&api, &admin, Method::PUT, "/v1/faults", "{}").await.0, 200);
     assert_eq!(send(&api, &admin, Method::POST, "/v1/ap/conflicts/c1/ack", "").await.0, 200);
@@ -72,12 +90,23 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
 async fn a_caller_can_ask_for_its_own_rights() {
     let api = router(reference());
     for (name, read, write, admin, may_read, may_write) in [
-        ("team", &["shared/"][..], &["team/"][..], false, &["shared/", "team/"][..], &["team/"][..]),
+        (
+            "team",
+            &["shared/"][..],
+            &["team/"][..],
+            false,
+            &["shared/", "team/"][..],
+            &["team/"][..],
+        ),
         ("nobody", &[], &[], false, &[], &[]),
         ("root", &["shared/"], &[], true, &[""], &[""]),
     ] {
-        let answer = send(&api, &caller(name, read, write, admin), Method::GET, "/v1/credential", "").await;
-        assert_eq!(answer, (200, json!({ "name": name, "admin": admin, "read": may_read, "write": may_write })));
+        let answer =
+            send(&api, &caller(name, read, write, admin), Method::GET, "/v1/credential", "").await;
+        assert_eq!(
+            answer,
+            (200, json!({ "name": name, "admin": admin, "read": may_read, "write": may_write }))
+        );
     }
 }
 
@@ -117,7 +146,10 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
     assert_eq!(page["names"].as_array().unwrap().len(), 3);
     let nobody = caller("nobody", &[], &[], false);
     let (status, page) = send(&api, &nobody, Method::GET, "/v1/cp/names", "").await;
-    assert_eq!((status, page["names"].as_array().unwrap().len(), page["next"].as_str()), (200, 0, None));
+    assert_eq!(
+        (status, page["names"].as_array().unwrap().len(), page["next"].as_str()),
+        (200, 0, None)
+    );
 }
 
 /// A lease's id is enough to bind entries to it, and to push out its owner's loss notices.
@@ -132,7 +164,10 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
         assert_eq!(send(&api, caller, Method::POST, "/v1/cp/leases", &body).await.0, 201);
     }
     let (_, first) = send(&api, &team, Method::GET, "/v1/cp/leases?limit=1", "").await;
-    assert_eq!((first["leases"][0]["lease"].as_str(), first["next"].as_str()), (Some("b"), Some("b")));
+    assert_eq!(
+        (first["leases"][0]["lease"].as_str(), first["next"].as_str()),
+        (Some("b"), Some("b"))
+    );
     let (_, last) = send(&api, &team, Method::GET, "/v1/cp/leases?limit=1&after=b", "").await;
     assert_eq!((last["leases"][0]["lease"].as_str(), last["next"].as_str()), (Some("d"), None));
     let (_, all) = send(&api, &admin, Method::GET, "/v1/cp/leases", "").await;
@@ -147,7 +182,10 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
         let refused = send(&api, &team, Method::PUT, path, &foreign).await;
         assert_eq!(code(&refused), (403, "lease_foreign"), "{path}");
         assert_eq!(send(&api, &team, Method::PUT, path, &own).await.0, 201);
-        assert!(send(&api, &admin, Method::PUT, path, &foreign).await.0 < 500, "an admin binds to any");
+        assert!(
+            send(&api, &admin, Method::PUT, path, &foreign).await.0 < 500,
+            "an admin binds to any"
+        );
     }
     let batch = r#"{"commands":[{"register":{"name":"team/b","owner":"x","lease":"a"}}]}"#;
     let (_, refused) = send(&api, &team, Method::POST, "/v1/cp/batch", batch).await;
@@ -160,14 +198,20 @@ async fn leases_belong_to_the_credential_that_made_them() {
     let api = router(state(cp.clone(), Scripted::new(Mode::Ap)));
     let team = caller("team", &[], &["team/"], false);
     let admin = caller("root", &[], &[], true);
-    let reply = |value| Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() };
+    let reply =
+        |value| Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() };
     let info = |id: &str, credential: Option<&str>| LeaseInfo {
         lease: id.parse().unwrap(),
         ttl_ms: 5_000,
         credential: credential.map(|name| name.parse().unwrap()),
     };
     for (credential, expected) in [(Some("team"), 200), (Some("other"), 403), (None, 403)] {
-        let status = LeaseStatus { info: info("l", credential), expires_in_ms: 1, entries: Vec::new(), next: None };
+        let status = LeaseStatus {
+            info: info("l", credential),
+            expires_in_ms: 1,
+            entries: Vec::new(),
+            next: None,
+        };
         *cp.answer.lock().unwrap() = Ok(reply(Answer::Lease(status)));
         assert_eq!(send(&api, &team, Method::GET, "/v1/cp/leases/l", "").await.0, expected);
         assert_eq!(send(&api, &admin, Method::GET, "/v1/cp/leases/l", "").await.0, 200);
@@ -177,12 +221,19 @@ async fn leases_belong_to_the_credential_that_made_them() {
     *cp.outcome.lock().unwrap() =
         Ok(Reply { value: created, revision: Revision::Cp(1), provenance: Provenance::default() });
     let kept = KeepAliveReply { expires_in_ms: 1, ..KeepAliveReply::default() };
-    *cp.kept.lock().unwrap() =
-        Ok(Reply { value: vec![Ok(kept)], revision: Revision::Cp(1), provenance: Provenance::default() });
+    *cp.kept.lock().unwrap() = Ok(Reply {
+        value: vec![Ok(kept)],
+        revision: Revision::Cp(1),
+        provenance: Provenance::default(),
+    });
     for (caller, name, by) in [(&team, "team", Some("team")), (&admin, "root", None)] {
         let by = by.map(|name: &str| name.parse().unwrap());
         send(&api, caller, Method::POST, "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
-        let create = Action::CreateLease { lease: None, ttl_ms: 5_000, credential: Some(name.parse().unwrap()) };
+        let create = Action::CreateLease {
+            lease: None,
+            ttl_ms: 5_000,
+            credential: Some(name.parse().unwrap()),
+        };
         assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(create)));
         send(&api, caller, Method::DELETE, "/v1/cp/leases/l", "").await;
         let revoke = Action::RevokeLease { lease: "l".parse().unwrap(), by: Clone::clone(&by) };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Change, Condition, EndReason, EndTime, Entry, Filter, Holder, LeaseId, Meta, Mode, Outcome, Page,
-    Query, Refusal, Revision, Token, TokenDigest,
+    Action, Answer, Change, Condition, EndReason, EndTime, Entry, Filter, Holder, LeaseId, Meta,
+    Mode, Outcome, Page, Query, Refusal, Revision, Token, TokenDigest,
 };
 use tokio::time::Instant;
 
@@ -128,7 +128,10 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
         Refusal::NameTaken { current } => assert_eq!(current, first),
         other => panic!("{other:?}"),
     }
-    assert_eq!(subject.query(whereis("own", Some(first.token))).await, Answer::Entry(first.clone()));
+    assert_eq!(
+        subject.query(whereis("own", Some(first.token))).await,
+        Answer::Entry(first.clone())
+    );
     assert_eq!(
         subject.execute(unregister("own", Some(first.token))).await,
         Outcome::Ended(EndTime::Now),
@@ -137,10 +140,15 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     let second = granted(subject.execute(register("own", "b", None, Condition::Free)).await);
     assert!(second.token > first.token, "tokens rise");
     // A late duplicate of the first unregistration does not touch the successor's grant.
-    assert_eq!(subject.execute(unregister("own", Some(first.token))).await, Outcome::Ended(EndTime::Before));
+    assert_eq!(
+        subject.execute(unregister("own", Some(first.token))).await,
+        Outcome::Ended(EndTime::Before)
+    );
     assert_eq!(subject.query(whereis("own", None)).await, Answer::Entry(second.clone()));
     match subject.query(whereis("own", Some(first.token))).await {
-        Answer::Refused(Refusal::TokenStale { current }) => assert_eq!(current, Some(second.clone())),
+        Answer::Refused(Refusal::TokenStale { current }) => {
+            assert_eq!(current, Some(second.clone()))
+        }
         other => panic!("{other:?}"),
     }
     if subject.mode() == Mode::Cp {
@@ -160,11 +168,15 @@ async fn a_condition_is_held_or_refused(subject: &dyn Subject) {
     // Handover: a new owner presents the current token, and retries as if the answer was lost.
     let second = granted(subject.execute(with("b", Condition::Token(first.token))).await);
     assert!(second.token > first.token);
-    assert_eq!(held(subject.execute(with("b", Condition::Token(first.token))).await).token, second.token);
+    assert_eq!(
+        held(subject.execute(with("b", Condition::Token(first.token))).await).token,
+        second.token
+    );
     let stale = refused(subject.execute(with("c", Condition::Token(first.token))).await);
     assert_eq!(stale, Refusal::TokenStale { current: Some(second.clone()) });
     // Compare and set: the entry is unchanged, so another owner may take it.
-    let third = granted(subject.execute(with("c", Condition::Unchanged(second.revision.clone()))).await);
+    let third =
+        granted(subject.execute(with("c", Condition::Unchanged(second.revision.clone()))).await);
     assert!(third.token > second.token);
     // The holder changes the meta, guarded by the revision. The second writer learns that it was
     // not first.
@@ -186,7 +198,8 @@ async fn a_condition_is_held_or_refused(subject: &dyn Subject) {
 }
 
 async fn a_group_has_its_members(subject: &dyn Subject) {
-    let members = || Query::Members { group: "crew".parse().unwrap(), page: Page::default(), node: None };
+    let members =
+        || Query::Members { group: "crew".parse().unwrap(), page: Page::default(), node: None };
     let texts = |answer: Answer| match answer {
         Answer::Entries { entries, next: None } => {
             entries.iter().map(|entry| entry.holder_text().to_owned()).collect::<Vec<_>>()
@@ -198,13 +211,23 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
     granted(subject.execute(join("crew", "a", None)).await);
     assert_eq!(held(subject.execute(join("crew", "b", None)).await), joined);
     assert_eq!(texts(subject.query(members()).await), ["a", "b"]);
-    match subject.query(Query::Groups { page: Page { prefix: "crew".into(), ..Page::default() } }).await {
+    match subject
+        .query(Query::Groups { page: Page { prefix: "crew".into(), ..Page::default() } })
+        .await
+    {
         Answer::Groups { groups, next: None } => {
-            assert_eq!(groups.iter().map(|g| (g.group.as_str(), g.count)).collect::<Vec<_>>(), [("crew", 2)]);
+            assert_eq!(
+                groups.iter().map(|g| (g.group.as_str(), g.count)).collect::<Vec<_>>(),
+                [("crew", 2)]
+            );
         }
         other => panic!("{other:?}"),
     }
-    let leave = |token| Action::Leave { group: "crew".parse().unwrap(), member: "b".parse().unwrap(), token };
+    let leave = |token| Action::Leave {
+        group: "crew".parse().unwrap(),
+        member: "b".parse().unwrap(),
+        token,
+    };
     assert_eq!(subject.execute(leave(Some(joined.token))).await, Outcome::Ended(EndTime::Now));
     let again = granted(subject.execute(join("crew", "b", None)).await);
     assert_eq!(subject.execute(leave(Some(joined.token))).await, Outcome::Ended(EndTime::Before));
@@ -226,7 +249,10 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
     // With an id that the client chose, the call can be retried.
     let own = lease(subject, Some("own-lease"), 60_000).await;
     let again = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 60_000, credential: None };
-    assert_eq!(subject.execute(again).await, Outcome::LeaseHeld { lease: own.clone(), ttl_ms: 60_000 });
+    assert_eq!(
+        subject.execute(again).await,
+        Outcome::LeaseHeld { lease: own.clone(), ttl_ms: 60_000 }
+    );
     let other = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 50_000, credential: None };
     assert_eq!(refused(subject.execute(other).await), Refusal::LeaseTaken);
     let chosen = lease(subject, None, 60_000).await;
@@ -254,7 +280,8 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
     assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(EndTime::Now));
     assert_eq!(subject.query(whereis("bound", None)).await, Answer::Refused(Refusal::NotFound));
     assert!(matches!(subject.query(whereis("kept", None)).await, Answer::Entry(_)));
-    let members = Query::Members { group: "bound".parse().unwrap(), page: Page::default(), node: None };
+    let members =
+        Query::Members { group: "bound".parse().unwrap(), page: Page::default(), node: None };
     assert_eq!(subject.query(members).await, Answer::Entries { entries: vec![], next: None });
     // An id that the client chose proves nothing to an `ap` node. Other nodes may know the lease,
     // and it may or may not have ended there.
@@ -264,7 +291,10 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
     };
     assert_eq!(subject.execute(revoke).await, again, "revoking again does no harm");
     assert_eq!(subject.keep_alive(&own, vec![]).await, Err(gone.clone()));
-    assert_eq!(refused(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await), gone);
+    assert_eq!(
+        refused(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await),
+        gone
+    );
     // If the registry chose the id, every mode knows for certain that the lease has ended.
     let revoke = Action::RevokeLease { lease: chosen.clone(), by: None };
     for ended in [EndTime::Now, EndTime::Before] {
@@ -291,7 +321,10 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
     assert_eq!(outcomes[3], Outcome::Ended(EndTime::Now));
     let third = granted(outcomes[4].clone());
     granted(outcomes[5].clone());
-    assert!(first.token < second.token && second.token < third.token, "each has a revision of its own");
+    assert!(
+        first.token < second.token && second.token < third.token,
+        "each has a revision of its own"
+    );
     assert_eq!(subject.query(whereis("batch/1", None)).await, Answer::Entry(third));
 }
 
@@ -299,13 +332,22 @@ async fn a_keep_alive_shows_every_entry_that_has_ended(subject: &dyn Subject) {
     let lease = lease(subject, None, 60_000).await;
     let mut tokens = Vec::new();
     for name in ["held/kept", "held/taken", "held/ended"] {
-        tokens.push(granted(subject.execute(register(name, "a", Some(&lease), Condition::Free)).await).token);
+        tokens.push(
+            granted(subject.execute(register(name, "a", Some(&lease), Condition::Free)).await)
+                .token,
+        );
     }
-    assert_eq!(subject.keep_alive(&lease, vec![]).await.unwrap().digest, TokenDigest::from_iter(&tokens));
+    assert_eq!(
+        subject.keep_alive(&lease, vec![]).await.unwrap().digest,
+        TokenDigest::from_iter(&tokens)
+    );
     granted(subject.execute(register("held/taken", "b", None, Condition::Takeover)).await);
     subject.execute(Action::Unregister { name: "held/ended".parse().unwrap(), token: None }).await;
     let kept = subject.keep_alive(&lease, tokens.clone()).await.unwrap();
-    assert_eq!((kept.digest, &kept.ended[..]), (TokenDigest::from_iter(&tokens[..1]), &tokens[1..]));
+    assert_eq!(
+        (kept.digest, &kept.ended[..]),
+        (TokenDigest::from_iter(&tokens[..1]), &tokens[1..])
+    );
 }
 
 /// Summarises a change.
@@ -349,8 +391,11 @@ async fn changes_to(watch: &mut Box<dyn SuiteWatch>, last: &str) -> Vec<String> 
 async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     granted(subject.execute(register("seen/0", "a", None, Condition::Free)).await);
     granted(subject.execute(register("unseen", "a", None, Condition::Free)).await);
-    let filter =
-        Filter { name_prefixes: vec!["seen/".into()], groups: vec!["seen".parse().unwrap()], ..Filter::default() };
+    let filter = Filter {
+        name_prefixes: vec!["seen/".into()],
+        groups: vec!["seen".parse().unwrap()],
+        ..Filter::default()
+    };
     let mut watch = subject.watch(filter.clone(), None).await;
     let mut state = Vec::new();
     let synced = loop {
@@ -362,7 +407,8 @@ async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     };
     assert_eq!(state.iter().map(Entry::holder_text).collect::<Vec<_>>(), ["a"]);
     let bound = lease(subject, None, 60_000).await;
-    let first = granted(subject.execute(register("seen/1", "a", Some(&bound), Condition::Free)).await);
+    let first =
+        granted(subject.execute(register("seen/1", "a", Some(&bound), Condition::Free)).await);
     held(
         subject
             .execute(Action::Register {
@@ -380,7 +426,10 @@ async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     granted(subject.execute(join("seen", "m", Some(&bound))).await);
     subject.execute(Action::RevokeLease { lease: bound, by: None }).await;
     granted(subject.execute(register("seen/1", "b", None, Condition::Free)).await);
-    assert_eq!(subject.execute(unregister("seen/1", Some(first.token))).await, Outcome::Ended(EndTime::Before));
+    assert_eq!(
+        subject.execute(unregister("seen/1", Some(first.token))).await,
+        Outcome::Ended(EndTime::Before)
+    );
     subject.execute(unregister("seen/1", None)).await;
     subject.execute(unregister("seen/0", None)).await;
     let last = "ended seen/0=a given";

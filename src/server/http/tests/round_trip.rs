@@ -47,14 +47,20 @@ fn commands_come_through() {
     for pair in [pair(Mode::Cp), pair(Mode::Ap)] {
         let test = |(action, said)| {
             *pair.registry.outcome.lock().unwrap() = Clone::clone(&said);
-            let heard =
-                pair.runtime.block_on(pair.caller.call(Call::execute(pair.mode, &action), &CallOptions::default()));
+            let heard = pair.runtime.block_on(
+                pair.caller.call(Call::execute(pair.mode, &action), &CallOptions::default()),
+            );
             let expected = said.map_err(|failure| match failure {
-                CommandFailure::NotApplied(reason) => CommandError::NotApplied(Cause::Server(reason)),
+                CommandFailure::NotApplied(reason) => {
+                    CommandError::NotApplied(Cause::Server(reason))
+                }
                 CommandFailure::Unknown(reason) => CommandError::Unknown(Cause::Server(reason)),
             });
             prop_assert_eq!(heard, expected);
-            prop_assert_eq!(pair.registry.asked.lock().unwrap().take(), Some(Asked::Command(action)));
+            prop_assert_eq!(
+                pair.registry.asked.lock().unwrap().take(),
+                Some(Asked::Command(action))
+            );
             Ok(())
         };
         runner().run(&command(pair.mode), test).unwrap();
@@ -70,8 +76,9 @@ fn queries_come_through() {
     for pair in [pair(Mode::Cp), pair(Mode::Ap)] {
         let test = |(query, said)| {
             *pair.registry.answer.lock().unwrap() = Clone::clone(&said);
-            let heard =
-                pair.runtime.block_on(pair.caller.call(Call::query(pair.mode, &query), &CallOptions::default()));
+            let heard = pair.runtime.block_on(
+                pair.caller.call(Call::query(pair.mode, &query), &CallOptions::default()),
+            );
             let expected = said.map_err(|QueryFailure(reason)| Cause::Server(reason));
             prop_assert_eq!(heard, expected);
             prop_assert_eq!(pair.registry.asked.lock().unwrap().take(), Some(Asked::Query(query)));

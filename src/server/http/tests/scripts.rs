@@ -9,8 +9,15 @@ use tokio::runtime::Runtime;
 use super::support::{Server, reference};
 
 /// Headers that scripts show; the others are always the same or change with the clock.
-const SHOWN: [&str; 7] =
-    ["allow", "etag", "quorate-mode", "quorate-revision", "location", "retry-after", "access-control-allow-origin"];
+const SHOWN: [&str; 7] = [
+    "allow",
+    "etag",
+    "quorate-mode",
+    "quorate-revision",
+    "location",
+    "retry-after",
+    "access-control-allow-origin",
+];
 
 struct Api {
     runtime: Runtime,
@@ -36,7 +43,8 @@ impl Runner for Api {
             answer.code();
         }
         assert_eq!(answer.header("quorate-node"), Some("1"));
-        let shown = SHOWN.iter().filter_map(|name| Some(format!(" {name}={}", answer.header(name)?)));
+        let shown =
+            SHOWN.iter().filter_map(|name| Some(format!(" {name}={}", answer.header(name)?)));
         Ok(format!("{}{}\n{}", answer.status, shown.collect::<String>(), answer.body))
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome, Position, Query,
-    Refusal, Token, WatchEvent, WatchFrom, WatchRequest,
+    Action, Answer, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome,
+    Position, Query, Refusal, Token, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
 use tokio::time::{Instant, timeout};
@@ -27,7 +27,11 @@ pub trait Subject: Send + Sync {
     async fn execute(&self, action: Action) -> Outcome;
     async fn query(&self, query: Query) -> Answer;
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome>;
-    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal>;
+    async fn keep_alive(
+        &self,
+        lease: &LeaseId,
+        tokens: Vec<Token>,
+    ) -> Result<KeepAliveReply, Refusal>;
     /// Opens a watch that begins with the state, or after a position.
     async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch>;
 }
@@ -70,14 +74,19 @@ impl Subject for Direct {
         self.0.batch(actions, &command_call()).await.unwrap().value
     }
 
-    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal> {
+    async fn keep_alive(
+        &self,
+        lease: &LeaseId,
+        tokens: Vec<Token>,
+    ) -> Result<KeepAliveReply, Refusal> {
         let keep = KeepAlive { leases: vec![lease.clone()], tokens, ..KeepAlive::default() };
         self.0.keep_alive(keep, &command_call()).await.unwrap().value.remove(0)
     }
 
     async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch> {
         let initial = after.is_none();
-        let watch = WatchRequest { filter, from: after.map_or(WatchFrom::Now, WatchFrom::After), initial };
+        let watch =
+            WatchRequest { filter, from: after.map_or(WatchFrom::Now, WatchFrom::After), initial };
         Box::new(DirectWatch(self.0.watch(watch, Instant::now() + SOON).await.unwrap()))
     }
 }
@@ -130,8 +139,15 @@ impl Subject for Remote {
         self.caller.call(Call::batch(self.mode(), &actions), &options()).await.unwrap().value
     }
 
-    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal> {
-        self.caller.call(Call::keep_alive(self.mode(), lease, &tokens, &[]), &options()).await.unwrap()
+    async fn keep_alive(
+        &self,
+        lease: &LeaseId,
+        tokens: Vec<Token>,
+    ) -> Result<KeepAliveReply, Refusal> {
+        self.caller
+            .call(Call::keep_alive(self.mode(), lease, &tokens, &[]), &options())
+            .await
+            .unwrap()
     }
 
     async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch> {

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus, FailureReason,
-    Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query,
-    Recipient, RecordId, Refusal, RegistryUsage, RejectedStatus, Reply, Revision, Role, Token, UnixMillis,
-    WatchMessage, WatchRequest,
+    Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus,
+    DiskStatus, FailureReason, Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId,
+    NodeStatus, Outcome, PeerState, Provenance, Query, Recipient, RecordId, Refusal, RegistryUsage,
+    RejectedStatus, Reply, Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
@@ -22,8 +22,8 @@ use crate::http::{HttpApi, HttpState, ServeOptions, router, serve_with};
 use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::metrics::Meter;
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchItem,
-    WatchStream,
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchItem, WatchStream,
 };
 use crate::service::{Backends, Credentials, Service};
 use crate::tests::memory_registry::Reference;
@@ -99,7 +99,11 @@ impl Registry for Scripted {
         self.mode
     }
 
-    async fn execute(&self, action: Action, _: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        action: Action,
+        _: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Command(action));
         let first = self.first_outcomes.lock().unwrap().pop_front();
         match first {
@@ -111,10 +115,18 @@ impl Registry for Scripted {
 
     async fn query(&self, query: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Query(query));
-        self.first_answers.lock().unwrap().pop_front().map_or_else(|| self.answer.lock().unwrap().clone(), Ok)
+        self.first_answers
+            .lock()
+            .unwrap()
+            .pop_front()
+            .map_or_else(|| self.answer.lock().unwrap().clone(), Ok)
     }
 
-    async fn batch(&self, actions: Vec<Action>, _: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+    async fn batch(
+        &self,
+        actions: Vec<Action>,
+        _: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Batch(actions));
         self.batched.lock().unwrap().clone()
     }
@@ -128,7 +140,11 @@ impl Registry for Scripted {
         self.kept.lock().unwrap().clone()
     }
 
-    async fn watch(&self, watch: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        watch: WatchRequest,
+        _: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Watch(watch));
         match self.watches.lock().unwrap().pop_front() {
             Some(Ok(messages)) => Ok(Box::new(Channel(messages))),
@@ -158,7 +174,11 @@ impl Registry for Silent {
         self.0
     }
 
-    async fn execute(&self, _: Action, _: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        _: Action,
+        _: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         std::future::pending().await
     }
 
@@ -166,7 +186,11 @@ impl Registry for Silent {
         std::future::pending().await
     }
 
-    async fn batch(&self, _: Vec<Action>, _: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+    async fn batch(
+        &self,
+        _: Vec<Action>,
+        _: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         std::future::pending().await
     }
 
@@ -178,7 +202,11 @@ impl Registry for Silent {
         std::future::pending().await
     }
 
-    async fn watch(&self, _: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        _: WatchRequest,
+        _: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         std::future::pending().await
     }
 
@@ -249,21 +277,38 @@ impl Cluster for FixedCluster {
         let refused = |refusal| Ok(Err(refusal));
         match change {
             MembershipChange::Add { .. } => unreachable!("no route adds a node"),
-            MembershipChange::Upgrade => Ok(Ok(MembershipOutcome::Version { version: 2, now: true })),
-            MembershipChange::Promote { node: 9 } => refused(ChangeRefusal::Removed { node: 9 }),
-            MembershipChange::Promote { node: 4 } => refused(ChangeRefusal::Behind { node: 4, entries: 5_000 }),
-            MembershipChange::Promote { node } => {
-                Ok(Ok(MembershipOutcome::Member { node, peer: "h:1".to_owned(), role: Role::Voter, now: true }))
+            MembershipChange::Upgrade => {
+                Ok(Ok(MembershipOutcome::Version { version: 2, now: true }))
             }
-            MembershipChange::Remove { node: 1 } => refused(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 }),
+            MembershipChange::Promote { node: 9 } => refused(ChangeRefusal::Removed { node: 9 }),
+            MembershipChange::Promote { node: 4 } => {
+                refused(ChangeRefusal::Behind { node: 4, entries: 5_000 })
+            }
+            MembershipChange::Promote { node } => Ok(Ok(MembershipOutcome::Member {
+                node,
+                peer: "h:1".to_owned(),
+                role: Role::Voter,
+                now: true,
+            })),
+            MembershipChange::Remove { node: 1 } => {
+                refused(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 })
+            }
             MembershipChange::Remove { node: leader @ 2..=3 } => {
                 Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) }))
             }
             MembershipChange::Remove { node: 8 } => refused(ChangeRefusal::Unknown { node: 8 }),
-            MembershipChange::Remove { node } => Ok(Ok(MembershipOutcome::Removed { node, now: node != 9 })),
-            MembershipChange::Lead { node: Some(3) } => Err(CommandFailure::Unknown(FailureReason::Timeout)),
-            MembershipChange::Lead { node: Some(4) } => Err(CommandFailure::NotApplied(FailureReason::NoQuorum)),
-            MembershipChange::Lead { node } => Ok(Ok(MembershipOutcome::Leads { node: node.unwrap_or(2) })),
+            MembershipChange::Remove { node } => {
+                Ok(Ok(MembershipOutcome::Removed { node, now: node != 9 }))
+            }
+            MembershipChange::Lead { node: Some(3) } => {
+                Err(CommandFailure::Unknown(FailureReason::Timeout))
+            }
+            MembershipChange::Lead { node: Some(4) } => {
+                Err(CommandFailure::NotApplied(FailureReason::NoQuorum))
+            }
+            MembershipChange::Lead { node } => {
+                Ok(Ok(MembershipOutcome::Leads { node: node.unwrap_or(2) }))
+            }
         }
     }
 
@@ -283,9 +328,17 @@ impl Cluster for FixedCluster {
         Ok(4)
     }
 
-    fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+    fn conflicts(
+        &self,
+        after: Option<&RecordId>,
+        limit: usize,
+    ) -> Result<Vec<ConflictRecord>, FailureReason> {
         let acknowledged = self.acknowledged.lock().unwrap();
-        let contender = |owner: &str, node| Contender { owner: owner.parse().unwrap(), token: Token::Cp(node), node };
+        let contender = |owner: &str, node| Contender {
+            owner: owner.parse().unwrap(),
+            token: Token::Cp(node),
+            node,
+        };
         let records = ["c1", "c2"]
             .into_iter()
             .filter(|id| after.is_none_or(|after| *id > after.as_str()))
@@ -442,7 +495,9 @@ impl Messaging for MemoryMessaging {
         };
         let message = Arc::new(InboxMessage { to, token, text });
         let open = self.open.lock().unwrap();
-        let taken = open.iter().filter(|(reader, queue)| *reader == owner && queue.put(&message)).count() as u64;
+        let taken =
+            open.iter().filter(|(reader, queue)| *reader == owner && queue.put(&message)).count()
+                as u64;
         Ok(Reply { value: Some(taken), revision, provenance: Provenance::default() })
     }
 

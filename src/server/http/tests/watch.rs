@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use quorate_api::event::read_message;
 use quorate_api::{
-    Change, ChangeSet, EndReason, Entry, FailureReason, Filter, Holder, Meta, Mode, Revision, Token, UnixMillis,
-    WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Change, ChangeSet, EndReason, Entry, FailureReason, Filter, Holder, Meta, Mode, Revision,
+    Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use test_support::raw;
 use test_support::stream::Stream;
@@ -33,7 +33,10 @@ fn entry(name: &str, revision: u64) -> Entry {
 fn registered(name: &str, revision: u64) -> WatchMessage {
     let change = Change::Registered { entry: entry(name, revision), previous: None };
     let event = ChangeSet { revision: Revision::Cp(revision), changes: vec![change] };
-    WatchMessage { event: WatchEvent::Change(Arc::new(event)), position: Some(Revision::Cp(revision).into()) }
+    WatchMessage {
+        event: WatchEvent::Change(Arc::new(event)),
+        position: Some(Revision::Cp(revision).into()),
+    }
 }
 
 fn message(event: WatchEvent, position: Option<u64>) -> WatchMessage {
@@ -77,8 +80,12 @@ async fn a_stream_has_the_events_of_the_registry() {
     ];
     let mut stream = Stream::open(server.addr, "/v1/cp/watch?initial=true", &[]).await;
     assert_eq!(stream.status(), 200);
-    for header in ["content-type: text/event-stream", "cache-control: no-store", "quorate-mode: cp", "quorate-node: 1"]
-    {
+    for header in [
+        "content-type: text/event-stream",
+        "cache-control: no-store",
+        "quorate-mode: cp",
+        "quorate-node: 1",
+    ] {
         assert!(stream.head.contains(header), "{}", stream.head);
     }
     for message in &messages {
@@ -93,10 +100,14 @@ async fn a_stream_has_the_events_of_the_registry() {
     let _ = senders[0].send(registered("e", 9)).await;
     assert_eq!(stream.next().await, None);
     assert!(stream.text.starts_with("retry: 1000\n\n"), "{}", stream.text);
+    assert!(stream.text.contains(
+        "event: change\nid: 3\ndata: {\"revision\":\"3\",\"changes\":[{\"kind\":\"registered\","
+    ));
     assert!(
-        stream.text.contains("event: change\nid: 3\ndata: {\"revision\":\"3\",\"changes\":[{\"kind\":\"registered\",")
+        stream
+            .text
+            .contains("event: progress\nid: 4\ndata: {\"revision\":\"4\",\"quorum\":true}\n\n")
     );
-    assert!(stream.text.contains("event: progress\nid: 4\ndata: {\"revision\":\"4\",\"quorum\":true}\n\n"));
     assert!(stream.text.ends_with("event: overflow\ndata: {}\n\n"));
 }
 
@@ -126,12 +137,13 @@ async fn an_idle_stream_sends_heartbeats() {
 #[tokio::test]
 async fn watch_parameters_reach_the_registry_unchanged() {
     let (server, cp, _senders) = scripted(6).await;
-    let filter = |names: &[&str], name_prefixes: &[&str], groups: &[&str], group_prefixes: &[&str]| Filter {
-        names: names.iter().map(|text| text.parse().unwrap()).collect(),
-        name_prefixes: name_prefixes.iter().map(|text| (*text).to_owned()).collect(),
-        groups: groups.iter().map(|text| text.parse().unwrap()).collect(),
-        group_prefixes: group_prefixes.iter().map(|text| (*text).to_owned()).collect(),
-    };
+    let filter =
+        |names: &[&str], name_prefixes: &[&str], groups: &[&str], group_prefixes: &[&str]| Filter {
+            names: names.iter().map(|text| text.parse().unwrap()).collect(),
+            name_prefixes: name_prefixes.iter().map(|text| (*text).to_owned()).collect(),
+            groups: groups.iter().map(|text| text.parse().unwrap()).collect(),
+            group_prefixes: group_prefixes.iter().map(|text| (*text).to_owned()).collect(),
+        };
     let everything = Filter::default();
     let resume = WatchFrom::Resume(Revision::Cp(7).into());
     let last: &[(&str, &str)] = &[("Last-Event-ID", "7")];
@@ -177,7 +189,8 @@ async fn a_watch_that_cannot_begin_is_refused_before_the_stream() {
         ("", &[("Last-Event-ID", "7b")]),
     ];
     for (query, headers) in bad {
-        let answer = raw::send(server.addr, "GET", &format!("/v1/cp/watch{query}"), headers, b"").await;
+        let answer =
+            raw::send(server.addr, "GET", &format!("/v1/cp/watch{query}"), headers, b"").await;
         assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"), "{query}");
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
@@ -216,7 +229,8 @@ async fn streams_have_permits_of_their_own() {
     let ap = Scripted::new(Mode::Ap);
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..4).map(|_| mpsc::channel(64)).unzip();
     cp.watches.lock().unwrap().extend(receivers.into_iter().map(Ok));
-    let server = Server::start(HttpState { max_streams: 2, max_in_flight: 1, ..state(cp, ap) }).await;
+    let server =
+        Server::start(HttpState { max_streams: 2, max_in_flight: 1, ..state(cp, ap) }).await;
     let _first = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     let second = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     assert_eq!(second.status(), 200);
@@ -231,7 +245,10 @@ async fn streams_have_permits_of_their_own() {
     loop {
         let answer = raw::send(server.addr, "HEAD", "/v1/cp/watch", &[], b"").await;
         if answer.status == 200 {
-            assert_eq!((answer.header("content-type"), answer.body.as_str()), (Some("text/event-stream"), ""));
+            assert_eq!(
+                (answer.header("content-type"), answer.body.as_str()),
+                (Some("text/event-stream"), "")
+            );
             break;
         }
         assert!(began.elapsed() < Duration::from_secs(20), "a permit was not given back");

@@ -7,7 +7,10 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
-use quorate_api::{Action, Consistency, Faults, Filter, Meta, Mode, Page, Query, Recipient, WatchFrom, WatchRequest};
+use quorate_api::{
+    Action, Consistency, Faults, Filter, Meta, Mode, Page, Query, Recipient, WatchFrom,
+    WatchRequest,
+};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -32,7 +35,10 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
     // A list without any readable prefix asks for one item, only to learn the revision.
     let page = Page { limit: 1, ..Page::default() };
     Some(Some(match (method, path.trim_start_matches("/v1/{mode}")) {
-        ("GET", "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe")
+        (
+            "GET",
+            "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe",
+        )
         | ("GET", "/v1/credential" | "/v1/ap/conflicts") => return Some(None),
         ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),
         ("GET", "/groups") => Asked::Query(Query::Groups { page }),
@@ -49,7 +55,11 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
 /// Sends a valid request to a route, and returns the status.
 async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, prefix: &str) -> u16 {
     let uri = path.replace("/v1/{mode}", prefix).replace("conflicts/{id}", "conflicts/c1");
-    let uri = uri.split('/').map(|part| if part.starts_with('{') { "1" } else { part }).collect::<Vec<_>>().join("/");
+    let uri = uri
+        .split('/')
+        .map(|part| if part.starts_with('{') { "1" } else { part })
+        .collect::<Vec<_>>()
+        .join("/");
     let mut request = Request::builder().method(method).uri(uri.replace("/watch", "/watch?name=1"));
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {token}"));
@@ -61,13 +71,21 @@ async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, pref
 #[tokio::test]
 async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_rights() {
     let registries = Mode::ALL.map(Scripted::new);
-    let asked = || registries.iter().filter_map(|registry| registry.asked.lock().unwrap().take()).collect::<Vec<_>>();
-    let [nobody, admin] = [rights("nobody", false), rights("root", true)].map(|rights| create_credential(&rights));
+    let asked = || {
+        registries
+            .iter()
+            .filter_map(|registry| registry.asked.lock().unwrap().take())
+            .collect::<Vec<_>>()
+    };
+    let [nobody, admin] =
+        [rights("nobody", false), rights("root", true)].map(|rights| create_credential(&rights));
     let credentials = Credentials::parse(&format!("{}\n{}", nobody.line, admin.line)).unwrap();
     let state = state(registries[0].clone(), registries[1].clone());
     let api = router(with_credentials(state, Arc::new(ArcSwap::from_pointee(credentials))));
-    let document = api.answer(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
-    let document: Value = serde_json::from_slice(&to_bytes(document, usize::MAX).await.unwrap()).unwrap();
+    let document =
+        api.answer(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
+    let document: Value =
+        serde_json::from_slice(&to_bytes(document, usize::MAX).await.unwrap()).unwrap();
     let mut refused = 0;
     let mut reached_by_admin = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
@@ -76,7 +94,11 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_rights() {
             for prefix in ["/v1/cp", "/v1/ap", "/v1"] {
                 let route = format!("{method} {path} under {prefix}");
                 let is_public = operation["security"].as_array().is_some_and(Vec::is_empty);
-                assert_eq!(call(&api, None, &method, path, prefix).await != 401, is_public, "{route}");
+                assert_eq!(
+                    call(&api, None, &method, path, prefix).await != 401,
+                    is_public,
+                    "{route}"
+                );
                 assert_eq!(asked(), [], "{route}");
 
                 let status = call(&api, Some(&nobody.token), &method, path, prefix).await;
@@ -119,11 +141,20 @@ async fn the_service_refuses_a_caller_without_rights_on_its_own() {
         let allowed = [
             service.execute(caller, Mode::Cp, register.clone(), write).await.is_ok(),
             service.batch(caller, Mode::Cp, vec![register.clone()], write).await.is_ok(),
-            service.query(caller, Mode::Cp, Query::Whereis { name: name(), token: None }, &read).await.is_ok(),
+            service
+                .query(caller, Mode::Cp, Query::Whereis { name: name(), token: None }, &read)
+                .await
+                .is_ok(),
             service.watch(caller, Mode::Cp, watch(filters[0].clone()), deadline).await.is_ok(),
             service.watch(caller, Mode::Cp, watch(filters[1].clone()), deadline).await.is_ok(),
-            service.send(caller, Mode::Cp, Recipient::Name(name()), "1".into(), deadline).await.is_ok(),
-            service.change_membership(caller, MembershipChange::Lead { node: None }, deadline).await.is_ok(),
+            service
+                .send(caller, Mode::Cp, Recipient::Name(name()), "1".into(), deadline)
+                .await
+                .is_ok(),
+            service
+                .change_membership(caller, MembershipChange::Lead { node: None }, deadline)
+                .await
+                .is_ok(),
             service.take_snapshot(caller, deadline).await.is_ok(),
             service.backup(caller, deadline).await.is_ok(),
             service.set_faults(caller, Faults::default()).is_ok(),

@@ -54,12 +54,32 @@ fn the_handshake_has_its_golden_bytes() {
         "SeedQuestion",
         SeedQuestion { disk: 400, cluster, replaces: true, stays_learner: false, join_at },
     )]);
-    let member = ClusterMember { name: "db-1".into(), addr: "h:2".into(), disk: 400, stays_learner: false, version: 1 };
+    let member = ClusterMember {
+        name: "db-1".into(),
+        addr: "h:2".into(),
+        disk: 400,
+        stays_learner: false,
+        version: 1,
+    };
     let proposal = Some(BootstrapProposal { id: 700, members: vec![member.clone()] });
-    let empty = EmptyNode { disk: 400, seeds: vec!["h:2".into()], objection: None, expected: Some(3), proposal };
+    let empty = EmptyNode {
+        disk: 400,
+        seeds: vec!["h:2".into()],
+        objection: None,
+        expected: Some(3),
+        proposal,
+    };
     golden.parts(variants!(SeedAnswer {
-        Empty => SeedAnswer::Empty { disk: 400, seeds: vec!["h:2".into()], objection: Some("why".into()) },
-        Member => SeedAnswer::Member(ClusterRecord { cluster: "blue".into(), founders: 3, members: [(4, member)].into() }),
+        Empty => SeedAnswer::Empty {
+            disk: 400,
+            seeds: vec!["h:2".into()],
+            objection: Some("why".into()),
+        },
+        Member => SeedAnswer::Member(ClusterRecord {
+            cluster: "blue".into(),
+            founders: 3,
+            members: [(4, member)].into(),
+        }),
         Leader => SeedAnswer::Leader { address: "h:2".into(), others: vec!["h:3".into()] },
         Wait => SeedAnswer::Wait("why".into()),
         Bootstrapping => SeedAnswer::Bootstrapping(empty),

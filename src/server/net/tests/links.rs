@@ -28,7 +28,9 @@ async fn links(identity: NodeIdentity) -> Links {
 }
 
 fn cut(links: &Links, peer: u64, direction: Direction) {
-    links.faults().set([((peer, direction), InjectedFault { drop: true, ..InjectedFault::default() })]);
+    links
+        .faults()
+        .set([((peer, direction), InjectedFault { drop: true, ..InjectedFault::default() })]);
 }
 
 /// Returns both ends of a connection from node 1 to node 2.
@@ -75,7 +77,10 @@ async fn incompatible_nodes_refuse_each_other_with_one_line() {
             Err(DialError::Refused(why)) => {
                 assert!(why.contains(expected), "{why}");
                 assert!(!why.contains('\n'));
-                assert!(!why.contains(&two.identity().cluster), "a stranger learns the cluster's id: {why}");
+                assert!(
+                    !why.contains(&two.identity().cluster),
+                    "a stranger learns the cluster's id: {why}"
+                );
                 assert_eq!(misfit.refusals().borrow().of(to), Some(why.as_str()));
             }
             Err(e) => panic!("{e}"),
@@ -100,8 +105,16 @@ async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is
     }
     for (version, older) in [(1, 2), (4, 1)] {
         speak(&two, version, version);
-        let refused = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.err().unwrap().to_string();
-        assert!(refused.ends_with(&format!("start node {older} with a newer release")), "{refused}");
+        let refused = one
+            .dial(2, &two.local_addr().to_string(), Purpose::Forward)
+            .await
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            refused.ends_with(&format!("start node {older} with a newer release")),
+            "{refused}"
+        );
     }
 }
 
@@ -111,7 +124,8 @@ async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
     let one = links(identity(1)).await;
     let two = links(NodeIdentity { cluster: String::new(), ..identity(2) }).await;
     let at = two.local_addr().to_string();
-    let mut dialling = tokio::spawn(async move { one.dial(2, &at, Purpose::Election).await.map(drop) });
+    let mut dialling =
+        tokio::spawn(async move { one.dial(2, &at, Purpose::Election).await.map(drop) });
     assert!(timeout(BRIEFLY, &mut dialling).await.is_err(), "it is not refused");
     two.close();
     let ended = timeout(Duration::from_secs(2), dialling).await.expect("it may dial anew").unwrap();
@@ -175,7 +189,8 @@ async fn a_probe_fails_through_a_cut_link() {
 #[tokio::test]
 async fn a_write_fails_if_the_other_side_does_not_read() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (_, mut writer) = test_world().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
+    let (_, mut writer) =
+        test_world().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
     let _unread = listener.accept().await.unwrap();
     let writing = async { while writer.write_all(&[7; 64 * 1024]).await.is_ok() {} };
     timeout(4 * SOON, writing).await.expect("TCP alone would wait for ever");
@@ -187,7 +202,8 @@ async fn late_frames_arrive_after_the_delay() {
     let two = links(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     let delay = Duration::from_millis(60);
-    one.faults().set([((2, Direction::Outgoing), InjectedFault { delay, ..InjectedFault::default() })]);
+    one.faults()
+        .set([((2, Direction::Outgoing), InjectedFault { delay, ..InjectedFault::default() })]);
     let begun = Instant::now();
     a.writer.send(b"late").await.unwrap();
     b.reader.recv().await.unwrap();
@@ -200,7 +216,8 @@ async fn the_delays_of_incoming_frames_do_not_add_up() {
     let two = links(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
     let delay = Duration::from_millis(500);
-    two.faults().set([((1, Direction::Incoming), InjectedFault { delay, ..InjectedFault::default() })]);
+    two.faults()
+        .set([((1, Direction::Incoming), InjectedFault { delay, ..InjectedFault::default() })]);
     let begun = Instant::now();
     for number in 0..20 {
         a.writer.send(&[number]).await.unwrap();
@@ -216,14 +233,17 @@ async fn the_delays_of_incoming_frames_do_not_add_up() {
 #[tokio::test]
 async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
     let two = links(identity(2)).await;
-    for (garbage, answered) in [(&[0xff_u8; 4096][..], ""), (b"GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 Bad Request\r\n")]
+    for (garbage, answered) in
+        [(&[0xff_u8; 4096][..], ""), (b"GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 Bad Request\r\n")]
     {
         let mut stream = tokio::net::TcpStream::connect(two.local_addr()).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         let mut answer = Vec::new();
         // The connection is closed or reset at once, and only an HTTP client gets an answer.
         let _ = timeout(SOON, stream.read_to_end(&mut answer)).await.unwrap();
-        assert!(answer.starts_with(answered.as_bytes()) && answer.is_empty() == answered.is_empty());
+        assert!(
+            answer.starts_with(answered.as_bytes()) && answer.is_empty() == answered.is_empty()
+        );
     }
 }
 
@@ -300,13 +320,19 @@ async fn a_peer_whose_answers_are_late_gets_pings_and_pongs_over_the_other_conne
     let _stalled = two.accept(Purpose::Operations);
     let mut accepted = two.accept(Purpose::Sync);
     let dir = test_support::temporary();
-    let config = GossipConfig::new(1, [(2, two.local_addr().to_string())].into(), dir.path().to_owned());
+    let config =
+        GossipConfig::new(1, [(2, two.local_addr().to_string())].into(), dir.path().to_owned());
     let _node = gossip::start(config, one.clone()).await.unwrap();
     let mut to_one = two.dial(1, &one.local_addr().to_string(), Purpose::Sync).await.unwrap();
     let mut from_one = accepted.recv().await.unwrap();
-    let mut next = async || Envelope::decode(&from_one.reader.recv().await.unwrap()).unwrap().message;
-    timeout(SOON, async { while !matches!(next().await, Message::Ping(_)) {} }).await.expect("a ping");
+    let mut next =
+        async || Envelope::decode(&from_one.reader.recv().await.unwrap()).unwrap().message;
+    timeout(SOON, async { while !matches!(next().await, Message::Ping(_)) {} })
+        .await
+        .expect("a ping");
     let ping = Envelope { relay: None, message: Message::Ping(Ping { run: 200, sent_ms: 0 }) };
     to_one.writer.send(&ping.encode()).await.unwrap();
-    timeout(SOON, async { while !matches!(next().await, Message::Pong { .. }) {} }).await.expect("a pong");
+    timeout(SOON, async { while !matches!(next().await, Message::Pong { .. }) {} })
+        .await
+        .expect("a pong");
 }

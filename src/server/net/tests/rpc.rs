@@ -17,8 +17,11 @@ const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
 
 pub async fn links(node: u64) -> Links {
-    let identity = NodeIdentity { cluster: "test".into(), node, run: node * 100, policy: "oldest".into() };
-    Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await.unwrap()
+    let identity =
+        NodeIdentity { cluster: "test".into(), node, run: node * 100, policy: "oldest".into() };
+    Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1))
+        .await
+        .unwrap()
 }
 
 /// Returns both ends of a connection from node 1 to node 2, and the links of both nodes.
@@ -59,8 +62,11 @@ async fn answers_find_their_requests_in_whatever_order_they_come() {
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), echo));
     let dial = async || one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let client = connected(dial().await, LateAnswer::ClosesSilentConnection);
-    let (slow, fast, none) =
-        tokio::join!(ask(&client, "a slow request", SOON), ask(&client, "f", SOON), ask(&client, "", SOON));
+    let (slow, fast, none) = tokio::join!(
+        ask(&client, "a slow request", SOON),
+        ask(&client, "f", SOON),
+        ask(&client, "", SOON)
+    );
     assert_eq!(
         (&slow.unwrap()[..], &fast.unwrap()[..], &none.unwrap()[..]),
         (&b"a slow request"[..], &b"f"[..], &b""[..])
@@ -69,7 +75,8 @@ async fn answers_find_their_requests_in_whatever_order_they_come() {
     let (pending, bad) = tokio::join!(
         ask(
             &client,
-            "a much slower request, of one second or so: xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx",
+            "a much slower request, of one second or so: \
+             xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx",
             SOON
         ),
         ask(&client, "bad", SOON)
@@ -92,7 +99,10 @@ async fn a_request_that_never_reached_a_connection_was_not_sent() {
     // A connection that comes later does not send the withdrawn request.
     let (link, mut other, _links) = pair().await;
     tokio::spawn(async move { queue.carry(link, LateAnswer::ClosesSilentConnection, || {}).await });
-    assert!(timeout(BRIEFLY, other.reader.recv()).await.is_err(), "a withdrawn request has arrived");
+    assert!(
+        timeout(BRIEFLY, other.reader.recv()).await.is_err(),
+        "a withdrawn request has arrived"
+    );
 }
 
 #[tokio::test]
@@ -148,9 +158,10 @@ async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
 async fn a_connection_that_is_silent_for_long_is_closed() {
     let (link, mut other, _links) = pair().await;
     let client = connected(link, LateAnswer::ClosesSilentConnection);
-    let (late, patient, read) = tokio::join!(ask(&client, "a", BRIEFLY), ask(&client, "b", SOON + SOON), async {
-        while other.reader.recv().await.is_ok() {}
-    });
+    let (late, patient, read) =
+        tokio::join!(ask(&client, "a", BRIEFLY), ask(&client, "b", SOON + SOON), async {
+            while other.reader.recv().await.is_ok() {}
+        });
     assert_eq!((late, patient, read), (Err(RpcError::Lost), Err(RpcError::Lost), ()));
 }
 
@@ -158,7 +169,10 @@ async fn a_connection_that_is_silent_for_long_is_closed() {
 async fn a_request_that_a_cut_link_holds_back_never_arrives() {
     let (link, mut other, [one, _two]) = pair().await;
     let client = connected(link, LateAnswer::ClosesConnection);
-    one.faults().set([((2, Direction::Outgoing), InjectedFault { drop: true, ..InjectedFault::default() })]);
+    one.faults().set([(
+        (2, Direction::Outgoing),
+        InjectedFault { drop: true, ..InjectedFault::default() },
+    )]);
     assert_eq!(ask(&client, "stale", BRIEFLY).await, Err(RpcError::Lost));
     // The connection is closed before the link is healed.
     sleep(5 * BRIEFLY).await;

@@ -76,7 +76,10 @@ impl Cluster {
 async fn shake_hands(one: &Links, two: &Links) {
     let mut accepted = two.accept(Purpose::Forward);
     let to = two.identity().node;
-    timeout(SOON, one.dial(to, &two.local_addr().to_string(), Purpose::Forward)).await.unwrap().unwrap();
+    timeout(SOON, one.dial(to, &two.local_addr().to_string(), Purpose::Forward))
+        .await
+        .unwrap()
+        .unwrap();
     timeout(SOON, accepted.recv()).await.unwrap().unwrap();
 }
 
@@ -98,7 +101,10 @@ async fn frames_and_faults_are_the_same_through_tls() {
     assert_eq!(&b.reader.recv().await.unwrap()[..], b"first");
     assert_eq!(b.reader.recv().await.unwrap().len(), 3_000_000);
     let mut a = sender.await.unwrap();
-    one.faults().set([((2, Direction::Outgoing), InjectedFault { drop: true, ..InjectedFault::default() })]);
+    one.faults().set([(
+        (2, Direction::Outgoing),
+        InjectedFault { drop: true, ..InjectedFault::default() },
+    )]);
     a.writer.send(b"held").await.unwrap();
     assert!(timeout(BRIEFLY, b.reader.recv()).await.is_err());
     b.writer.send(b"back").await.unwrap();
@@ -116,7 +122,10 @@ async fn frames_and_faults_are_the_same_through_tls() {
 
 async fn refusal(from: &Links, at: &Links) -> String {
     let to = at.identity().node;
-    match timeout(SOON, from.dial(to, &at.local_addr().to_string(), Purpose::Forward)).await.unwrap() {
+    match timeout(SOON, from.dial(to, &at.local_addr().to_string(), Purpose::Forward))
+        .await
+        .unwrap()
+    {
         Err(DialError::Refused(why)) => {
             assert!(!why.contains('\n'), "{why}");
             assert_eq!(from.refusals().borrow().of(to), Some(why.as_str()));
@@ -158,7 +167,10 @@ async fn a_certificate_has_to_name_the_node_that_shows_it() {
     // The operator is warned when the node starts.
     let files = cluster.authority.issue(cluster.dir.path(), "own", &certificate_name("node-9"));
     let ca = cluster.authority.file(cluster.dir.path(), "ca");
-    let error = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, "node-1").err().unwrap().to_string();
+    let error = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, "node-1")
+        .err()
+        .unwrap()
+        .to_string();
     assert!(error.contains("node-1.quorate") && error.contains("own.crt"), "{error}");
 }
 
@@ -211,7 +223,9 @@ async fn slow_handshakes_time_out_and_do_not_keep_other_nodes_out() {
     }
     shake_hands(&one, &two).await;
     for mut stream in slow {
-        let _ = timeout(SOON, stream.read_to_end(&mut Vec::new())).await.expect("the connection is closed");
+        let _ = timeout(SOON, stream.read_to_end(&mut Vec::new()))
+            .await
+            .expect("the connection is closed");
     }
 }
 
@@ -223,7 +237,8 @@ async fn the_cluster_key_is_changed_while_nodes_run() {
     let secured = [1, 2].map(|node| security(cluster.tls(node), &old));
     let one = bind(identity(1, 100), Some(secured[0].clone())).await;
     let two = bind(identity(2, 200), Some(secured[1].clone())).await;
-    let set_keys = |at: usize, text: &str| secured[at].keys.store(Arc::new(ClusterKeys::parse(text).unwrap()));
+    let set_keys =
+        |at: usize, text: &str| secured[at].keys.store(Arc::new(ClusterKeys::parse(text).unwrap()));
     for text in [format!("{old}\n{new}"), format!("{new}\n{old}"), new] {
         for at in 0..2 {
             set_keys(at, &text);

@@ -29,11 +29,19 @@ pub fn wrap_world(config: &Config, world: World) -> World {
     if !config.flaws.contains(&Flaw::LostFsync) {
         return world;
     }
-    World { disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }), ..world }
+    World {
+        disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }),
+        ..world
+    }
 }
 
 /// Returns `cp` and `ap` as the callers of a node with these flaws see them.
-pub fn wrap_registries(flaws: &[Flaw], world: &World, cp: &Arc<CpSlot>, backends: Backends) -> Backends {
+pub fn wrap_registries(
+    flaws: &[Flaw],
+    world: &World,
+    cp: &Arc<CpSlot>,
+    backends: Backends,
+) -> Backends {
     let Some(cp) = cp.get().filter(|_| !flaws.is_empty()).map(|cp| cp.registry.clone()) else {
         return backends;
     };

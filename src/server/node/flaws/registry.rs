@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome, Position,
-    Provenance, Query, Refusal, Reply, Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest,
+    Action, Answer, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name,
+    Outcome, Position, Provenance, Query, Refusal, Reply, Revision, TTL_MS_MAX, Token, WatchFrom,
+    WatchRequest,
 };
 use tokio::time::{Instant, timeout};
 
@@ -14,8 +15,8 @@ use crate::flaws::Flaw;
 use crate::raft::RaftRegistry;
 use crate::raft::table::Events;
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-    WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
+    WatchFailure, WatchStream,
 };
 
 /// The token of every grant without fencing.
@@ -38,7 +39,11 @@ impl FlawedRegistry {
 
     /// Takes only the flaws that both modes have.
     pub fn ap(inner: Arc<dyn Registry>, flaws: &[Flaw]) -> Self {
-        Self { inner, raft: None, flaws: flaws.iter().copied().filter(|flaw| *flaw == Flaw::DropOnResume).collect() }
+        Self {
+            inner,
+            raft: None,
+            flaws: flaws.iter().copied().filter(|flaw| *flaw == Flaw::DropOnResume).collect(),
+        }
     }
 
     fn has(&self, flaw: Flaw) -> bool {
@@ -64,19 +69,27 @@ impl FlawedRegistry {
         match action {
             Action::CreateLease { lease, ttl_ms, credential } => {
                 let (numerator, denominator) = self.lease_share();
-                Action::CreateLease { lease, ttl_ms: (ttl_ms * numerator / denominator).min(TTL_MS_MAX), credential }
+                Action::CreateLease {
+                    lease,
+                    ttl_ms: (ttl_ms * numerator / denominator).min(TTL_MS_MAX),
+                    credential,
+                }
             }
             _ if !self.has(Flaw::NoFencing) => action,
             Action::Unregister { name, .. } => Action::Unregister { name, token: None },
             Action::Leave { group, member, .. } => Action::Leave { group, member, token: None },
-            Action::Register { condition: Condition::Token(_), .. } => action.with_condition(Condition::Free),
+            Action::Register { condition: Condition::Token(_), .. } => {
+                action.with_condition(Condition::Free)
+            }
             _ => action,
         }
     }
 
     fn damage_outcome(&self, outcome: &mut Outcome) {
         match outcome {
-            Outcome::LeaseCreated { ttl_ms, .. } | Outcome::LeaseHeld { ttl_ms, .. } => self.disguise(ttl_ms),
+            Outcome::LeaseCreated { ttl_ms, .. } | Outcome::LeaseHeld { ttl_ms, .. } => {
+                self.disguise(ttl_ms)
+            }
             _ if !self.has(Flaw::NoFencing) => {}
             Outcome::Granted { entry, .. } | Outcome::Held { entry } => entry.token = ONLY_TOKEN,
             Outcome::Refused(Refusal::NameTaken { current }) => current.token = ONLY_TOKEN,
@@ -99,7 +112,9 @@ impl FlawedRegistry {
                 self.disguise(&mut status.info.ttl_ms);
                 self.disguise(&mut status.expires_in_ms);
             }
-            Answer::Leases { leases, .. } => leases.iter_mut().for_each(|info| self.disguise(&mut info.ttl_ms)),
+            Answer::Leases { leases, .. } => {
+                leases.iter_mut().for_each(|info| self.disguise(&mut info.ttl_ms))
+            }
             _ => {}
         }
     }
@@ -128,7 +143,11 @@ async fn acknowledge_early(
 
 #[async_trait]
 impl Registry for FlawedRegistry {
-    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+    async fn execute(
+        &self,
+        action: Action,
+        call: &CommandOptions,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = self.damage_action(action);
         let mut reply = match self.raft.as_ref().filter(|_| self.has(Flaw::AckEarly)) {
             Some(raft) => acknowledge_early(raft, action, call).await?,
@@ -138,7 +157,11 @@ impl Registry for FlawedRegistry {
         Ok(reply)
     }
 
-    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(
+        &self,
+        query: Query,
+        call: &QueryOptions,
+    ) -> Result<Reply<Answer>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
         let is_local = self.has(Flaw::LocalReads)
             && call.consistency == Consistency::Linearizable
@@ -164,7 +187,11 @@ impl Registry for FlawedRegistry {
         Ok(reply)
     }
 
-    async fn watch(&self, mut watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(
+        &self,
+        mut watch: WatchRequest,
+        deadline: Instant,
+    ) -> Result<Box<dyn WatchStream>, WatchFailure> {
         if self.has(Flaw::DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
             watch.from = WatchFrom::Now;
             watch.initial = false;
@@ -172,7 +199,11 @@ impl Registry for FlawedRegistry {
         self.inner.watch(watch, deadline).await
     }
 
-    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+    async fn batch(
+        &self,
+        actions: Vec<Action>,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         self.inner.batch(actions, call).await
     }
 
@@ -188,7 +219,11 @@ impl Registry for FlawedRegistry {
         self.inner.read_nodes_max()
     }
 
-    fn check_history(&self, since: Option<&Position>, wants: &dyn Fn(&Name) -> bool) -> Option<HistoryCheck> {
+    fn check_history(
+        &self,
+        since: Option<&Position>,
+        wants: &dyn Fn(&Name) -> bool,
+    ) -> Option<HistoryCheck> {
         self.inner.check_history(since, wants)
     }
 

@@ -21,7 +21,8 @@ pub async fn end_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
     loop {
         sleep(LOOK_PERIOD).await;
         let Some(registry) = registry.upgrade() else { return };
-        let ahead = Duration::from_millis(clock.wall_ms().saturating_sub(began_ms)).saturating_sub(began.elapsed());
+        let ahead = Duration::from_millis(clock.wall_ms().saturating_sub(began_ms))
+            .saturating_sub(began.elapsed());
         if ahead >= LOOK_PERIOD && registry.table_if_leading().is_some() {
             end_within(&registry, ahead).await;
         }
@@ -32,13 +33,22 @@ pub async fn end_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
 async fn end_within(registry: &RaftRegistry, time: Duration) -> Option<()> {
     let deadline = Instant::now() + CALL_TIMEOUT;
     let options = QueryOptions::new(deadline, Consistency::Linearizable);
-    let listed = registry.query(Query::Leases { page: Page::default(), of: None }, &options).await.ok()?;
+    let listed =
+        registry.query(Query::Leases { page: Page::default(), of: None }, &options).await.ok()?;
     let Answer::Leases { leases, .. } = listed.value else { return None };
     for lease in leases.into_iter().map(|info| info.lease) {
-        let found =
-            registry.query(Query::Lease { lease: lease.clone(), page: Page::default() }, &options).await.ok()?;
-        if matches!(found.value, Answer::Lease(status) if Duration::from_millis(status.expires_in_ms) <= time) {
-            registry.execute(Action::RevokeLease { lease, by: None }, &CommandOptions::new(deadline)).await.ok()?;
+        let found = registry
+            .query(Query::Lease { lease: lease.clone(), page: Page::default() }, &options)
+            .await
+            .ok()?;
+        if matches!(
+            found.value,
+            Answer::Lease(status) if Duration::from_millis(status.expires_in_ms) <= time
+        ) {
+            registry
+                .execute(Action::RevokeLease { lease, by: None }, &CommandOptions::new(deadline))
+                .await
+                .ok()?;
         }
     }
     Some(())

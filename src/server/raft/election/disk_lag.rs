@@ -30,9 +30,20 @@ struct EntrySample {
 impl DiskLag {
     /// Returns the lag, given the last and the last committed index, and the first index that is
     /// not on disk. Call this at short intervals.
-    pub fn measure(&mut self, last: Option<u64>, committed: Option<u64>, durable: u64, now: Instant) -> Duration {
-        let is_new = last > self.samples.back().map(|sample| sample.index) && self.samples.len() < SAMPLES_MAX;
-        self.samples.extend(last.filter(|_| is_new).map(|index| EntrySample { index, appended: now, committed: None }));
+    pub fn measure(
+        &mut self,
+        last: Option<u64>,
+        committed: Option<u64>,
+        durable: u64,
+        now: Instant,
+    ) -> Duration {
+        let is_new = last > self.samples.back().map(|sample| sample.index)
+            && self.samples.len() < SAMPLES_MAX;
+        self.samples.extend(last.filter(|_| is_new).map(|index| EntrySample {
+            index,
+            appended: now,
+            committed: None,
+        }));
         self.samples.retain(|sample| sample.index >= durable);
         let committed = self.samples.iter_mut().filter(|sample| Some(sample.index) <= committed);
         let lags = committed.map(|sample| {
@@ -53,9 +64,17 @@ mod tests {
         let began = Instant::now();
         let mut lag = DiskLag::default();
         let lags = (0..200).map(|last| {
-            let stored = |took: &dyn Fn(u64) -> u64| (0..=last).rfind(|at| 100 * at + took(*at) <= 100 * last);
+            let stored = |took: &dyn Fn(u64) -> u64| {
+                (0..=last).rfind(|at| 100 * at + took(*at) <= 100 * last)
+            };
             let durable = stored(&own).map_or(0, |index| index + 1);
-            lag.measure(Some(last), stored(&others), durable, began + Duration::from_millis(100 * last)).as_millis()
+            lag.measure(
+                Some(last),
+                stored(&others),
+                durable,
+                began + Duration::from_millis(100 * last),
+            )
+            .as_millis()
         });
         lags.max().unwrap()
     }

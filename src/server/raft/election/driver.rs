@@ -18,7 +18,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::machine::{
-    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess, PreVoteDecision, ProbeResult,
+    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
+    PreVoteDecision, ProbeResult,
 };
 use crate::flaws::injected;
 use crate::net::links::{DialError, Purpose};
@@ -41,7 +42,8 @@ pub struct Elector {
 impl Elector {
     pub fn new(registry: Arc<RaftRegistry>) -> Self {
         let view = observe(&registry);
-        let machine = ElectionMachine::new(registry.node, registry.timing, &view, registry.world.jitter());
+        let machine =
+            ElectionMachine::new(registry.node, registry.timing, &view, registry.world.jitter());
         Self { registry, machine: Mutex::new(machine), disconnected: watch::Sender::new(None) }
     }
 
@@ -103,7 +105,9 @@ impl Elector {
                         raft.trigger().heartbeat().await?;
                     }
                     ElectionEffect::ResignTo(_) if injected!(*flaws, NeverResign) => {}
-                    ElectionEffect::ResignTo(successor) => raft.trigger().transfer_leader(successor).await?,
+                    ElectionEffect::ResignTo(successor) => {
+                        raft.trigger().transfer_leader(successor).await?
+                    }
                 }
             }
 
@@ -126,7 +130,9 @@ impl Elector {
         let RaftRegistry { leadership, links, timing, .. } = &*self.registry;
         let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
         let deadline = Instant::now() + timing.election_min;
-        while let Ok(dialled) = timeout_at(deadline, links.dial(leader, &address, Purpose::Probe)).await {
+        while let Ok(dialled) =
+            timeout_at(deadline, links.dial(leader, &address, Purpose::Probe)).await
+        {
             match dialled {
                 Ok(link) => return ProbeResult::Accepted { incarnation: link.peer_run },
                 Err(DialError::Refused(_)) => return ProbeResult::Inconclusive,
@@ -143,12 +149,18 @@ impl Elector {
 }
 
 /// Makes openraft request pre-votes, regardless of its leader lease.
-pub(super) async fn campaign(raft: &Raft, node: NodeId, stored_vote: Vote) -> Result<(), Fatal<TypeConfig>> {
+pub(super) async fn campaign(
+    raft: &Raft,
+    node: NodeId,
+    stored_vote: Vote,
+) -> Result<(), Fatal<TypeConfig>> {
     // A transfer from the leader to itself ends the lease, and has no other effect. A transfer to
     // this node would skip the pre-vote.
     let leader = stored_vote.leader_id().voted_for;
     if leader != node {
-        let _ = raft.handle_transfer_leader(TransferLeaderRequest::new(stored_vote, leader, None)).await?;
+        let _ = raft
+            .handle_transfer_leader(TransferLeaderRequest::new(stored_vote, leader, None))
+            .await?;
     }
     raft.trigger().elect(true).await
 }
@@ -164,7 +176,9 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
         leader_silence: contacts.leader_silence(),
         stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
         vote_progress: match log.vote_progress() {
-            VoteProgress::Saving(_) if injected!(*flaws, ForgetUnsavedVote) => VoteProgress::Unchanged,
+            VoteProgress::Saving(_) if injected!(*flaws, ForgetUnsavedVote) => {
+                VoteProgress::Unchanged
+            }
             progress => progress,
         },
         last_log_id: log.last(),

@@ -275,7 +275,8 @@ impl ElectionMachine {
             return Phase::Leading { has_quorum: leading.has_quorum };
         }
         // A node follows the winner as soon as it hears it, even if its own disk hangs.
-        let winner = |vote: Vote| view.last_leader.filter(|leader| leader.term >= vote.leader_id().term);
+        let winner =
+            |vote: Vote| view.last_leader.filter(|leader| leader.term >= vote.leader_id().term);
         match view.vote_progress {
             VoteProgress::Unchanged => view.last_leader.map_or(Phase::Starting, Phase::Following),
             VoteProgress::Saving(vote) => winner(vote).map_or(Phase::Saving, Phase::Following),
@@ -320,12 +321,14 @@ impl ElectionMachine {
         }
         let disconnected = self.disconnected.take();
         let Phase::Following(leader) = self.phase(view) else { return None };
-        let disconnected = disconnected.filter(|peer| peer.node == leader.node).map(|peer| peer.incarnation);
+        let disconnected =
+            disconnected.filter(|peer| peer.node == leader.node).map(|peer| peer.incarnation);
 
         // A probe after this window would delay the ordinary campaign. Within the window, a busy
         // leader is probed once for each tick, rather than in a tight loop.
         let window = self.probe_after()..self.probe_after() + self.timing.election_min;
-        let is_silent = window.contains(&view.leader_silence) && !matches!(input, ElectionInput::Probed(_));
+        let is_silent =
+            window.contains(&view.leader_silence) && !matches!(input, ElectionInput::Probed(_));
         let is_due = disconnected.is_some() || is_silent;
         if !is_due || self.suspects(leader, view) {
             return None;
@@ -335,14 +338,18 @@ impl ElectionMachine {
     }
 
     fn finish_probe(&mut self, result: ProbeResult, view: &ElectionView) {
-        let PendingProbe { leader, disconnected } = self.probe.take().expect("each probe has one result");
+        let PendingProbe { leader, disconnected } =
+            self.probe.take().expect("each probe has one result");
         let has_exited = match result {
             ProbeResult::PortClosed => true,
-            ProbeResult::Accepted { incarnation } => disconnected.is_some_and(|old| old != incarnation),
+            ProbeResult::Accepted { incarnation } => {
+                disconnected.is_some_and(|old| old != incarnation)
+            }
             ProbeResult::TimedOut | ProbeResult::Inconclusive => false,
         };
         // An unreachable leader may be alive, so its next message refutes the suspicion.
-        let is_unreachable = matches!(result, ProbeResult::TimedOut) && view.leader_silence >= self.timing.election_max;
+        let is_unreachable = matches!(result, ProbeResult::TimedOut)
+            && view.leader_silence >= self.timing.election_max;
         if has_exited {
             self.dead_leader = Some(leader);
         } else if !is_unreachable {
@@ -351,15 +358,18 @@ impl ElectionMachine {
         tracing::info!(leader = leader.node, "the leader does not respond: an election begins");
 
         // All followers notice a crash at the same time, and would split the vote.
-        let earlier_voters = view.voters.range(..self.node).filter(|id| **id != leader.node).count();
+        let earlier_voters =
+            view.voters.range(..self.node).filter(|id| **id != leader.node).count();
         let turn = view.now + self.timing.heartbeat / 4 * earlier_voters as u32;
         self.campaign_not_before = turn;
-        self.suspicion = Some(Suspicion { term: leader.term, expires: turn + self.timing.election_max });
+        self.suspicion =
+            Some(Suspicion { term: leader.term, expires: turn + self.timing.election_max });
     }
 
     /// Returns whether a recent probe has failed, and the leader has not refuted that.
     fn suspects(&self, leader: ElectedLeader, view: &ElectionView) -> bool {
-        let applies = |suspicion: Suspicion| suspicion.term == leader.term && view.now < suspicion.expires;
+        let applies =
+            |suspicion: Suspicion| suspicion.term == leader.term && view.now < suspicion.expires;
         self.suspicion.is_some_and(applies) && !self.has_live_leader(view)
     }
 
@@ -392,7 +402,9 @@ impl ElectionMachine {
             Phase::Starting => random_timeout.saturating_sub(view.leader_silence),
             Phase::Following(leader) if self.suspects(leader, view) => Duration::ZERO,
             // The other followers reject candidates for `election_max` anyway.
-            Phase::Following(_) => (election_max + random_timeout).saturating_sub(view.leader_silence),
+            Phase::Following(_) => {
+                (election_max + random_timeout).saturating_sub(view.leader_silence)
+            }
             Phase::Voted { is_candidate, elapsed, timeout } => {
                 // A voter waits longer, because the winner has to connect before it is heard.
                 let factor = if is_candidate { 1.0 + self.jitter } else { 1.5 + self.jitter / 2.0 };
@@ -414,7 +426,12 @@ impl ElectionMachine {
 
     /// Decides the pre-vote of a candidate that proposes `vote`. This needs neither the disk nor
     /// openraft, which may be waiting for the disk.
-    pub fn pre_vote(&self, vote: Vote, last_log_id: Option<LogId>, view: &ElectionView) -> PreVoteDecision {
+    pub fn pre_vote(
+        &self,
+        vote: Vote,
+        last_log_id: Option<LogId>,
+        view: &ElectionView,
+    ) -> PreVoteDecision {
         // Another candidate would depose the one that this node has just helped to win.
         let awaits_result = match self.phase(view) {
             Phase::Saving => true,
@@ -440,7 +457,12 @@ impl ElectionMachine {
 
 /// Leading and resigning.
 impl ElectionMachine {
-    fn lead(&mut self, input: ElectionInput, view: &ElectionView, leading: &LeaderView) -> Vec<ElectionEffect> {
+    fn lead(
+        &mut self,
+        input: ElectionInput,
+        view: &ElectionView,
+        leading: &LeaderView,
+    ) -> Vec<ElectionEffect> {
         let next_due = view.now + self.timing.heartbeat;
         let timers = self.leader_timers.get_or_insert_with(|| LeaderTimers {
             // A new leader must not wait, or its voters would elect another one.
@@ -458,7 +480,12 @@ impl ElectionMachine {
         if view.now >= timers.disk_check_due {
             timers.disk_check_due = next_due;
             let last_index = view.last_log_id.map(|last| last.index());
-            let lag = timers.disk_lag.measure(last_index, leading.committed_index, leading.durable_end, view.now);
+            let lag = timers.disk_lag.measure(
+                last_index,
+                leading.committed_index,
+                leading.durable_end,
+                view.now,
+            );
             effects.extend(self.resign_if_needed(lag, view.now, leading));
         }
         effects
@@ -466,7 +493,12 @@ impl ElectionMachine {
 
     /// Resigns if the followers would do better without this node. A leader applies only what its
     /// own disk has, so a bad disk there delays every write.
-    fn resign_if_needed(&mut self, disk_lag: Duration, now: Instant, leading: &LeaderView) -> Option<ElectionEffect> {
+    fn resign_if_needed(
+        &mut self,
+        disk_lag: Duration,
+        now: Instant,
+        leading: &LeaderView,
+    ) -> Option<ElectionEffect> {
         if now < self.resign_not_before {
             return None;
         }

@@ -46,7 +46,8 @@ impl LeaseExpiry {
                 if self.applied_first_entry(leadership, &mut metrics).await {
                     let table = self.view.now().table.clone();
                     // A million leases take a second, in which this thread has others to serve.
-                    let begin = move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
+                    let begin =
+                        move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
                     let Ok(timers) = self.world.spawn_blocking(begin).await else { return };
                     self.clock.start(timers);
                     self.lead(leadership, &mut metrics).await;
@@ -67,8 +68,10 @@ impl LeaseExpiry {
         loop {
             tokio::select! {
                 applied = &mut applied => return applied.is_ok(),
-                changed = metrics.changed() => if changed.is_err() || leading(metrics) != Some(leadership) {
-                    return false;
+                changed = metrics.changed() => {
+                    if changed.is_err() || leading(metrics) != Some(leadership) {
+                        return false;
+                    }
                 }
             }
         }
@@ -83,22 +86,34 @@ impl LeaseExpiry {
         let releasing = self.release_rest(leadership);
         tokio::pin!(releasing);
         while leading(metrics) == Some(leadership) {
-            let Some(next_due) = self.clock.timers(|timers| timers.next_look(looked)) else { return };
+            let Some(next_due) = self.clock.timers(|timers| timers.next_look(looked)) else {
+                return;
+            };
             // The quorum is observed all the time, so that every gap is an outage.
             let next_heartbeat = looked + self.timing.heartbeat;
-            let look = if has_quorum && expiring.is_none() { next_due.min(next_heartbeat) } else { next_heartbeat };
+            let look = if has_quorum && expiring.is_none() {
+                next_due.min(next_heartbeat)
+            } else {
+                next_heartbeat
+            };
             tokio::select! {
                 never = &mut releasing => match never {},
                 changed = metrics.changed() => if changed.is_err() { return },
                 () = sleep_until(look) => {
                     looked = Instant::now();
-                    has_quorum = injected!(self.flaws, ExpireDuringOutage) || self.follow_quorum(&mut quorum_seen, looked);
-                    let due = if has_quorum && expiring.is_none() { self.due(leadership, looked) } else { Vec::new() };
+                    has_quorum = injected!(self.flaws, ExpireDuringOutage)
+                        || self.follow_quorum(&mut quorum_seen, looked);
+                    let due = if has_quorum && expiring.is_none() {
+                        self.due(leadership, looked)
+                    } else {
+                        Vec::new()
+                    };
                     if !due.is_empty() {
                         expiring = Some(Box::pin(self.expire(leadership, due)));
                     }
                 }
-                () = async { expiring.as_mut().expect("only then").await }, if expiring.is_some() => expiring = None,
+                () = async { expiring.as_mut().expect("only then").await },
+                    if expiring.is_some() => expiring = None,
             }
         }
     }
@@ -139,7 +154,9 @@ impl LeaseExpiry {
             Err(CommandFailure::NotApplied(_)) => self.clock.postpone(leadership, &leases),
             // Their fate shows when the entry is applied after all, or when this leadership is
             // over.
-            Err(CommandFailure::Unknown(why)) => tracing::warn!("the expiry of {} leases: {why:?}", leases.len()),
+            Err(CommandFailure::Unknown(why)) => {
+                tracing::warn!("the expiry of {} leases: {why:?}", leases.len())
+            }
         }
     }
 

@@ -17,7 +17,9 @@ use super::timers::{LeaseClock, TimerState};
 use crate::flaws::{FlawSet, injected};
 use crate::net::batch_timer::BatchTimer;
 use crate::raft::batcher::{BatchLimits, Batcher};
-use crate::raft::forward::{ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, ids_of};
+use crate::raft::forward::{
+    ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, ids_of,
+};
 use crate::raft::leadership::{KnownLeader, Leadership};
 use crate::raft::reads::Reads;
 use crate::raft::state_machine::StateView;
@@ -52,11 +54,16 @@ impl LeaseRenewer {
     pub fn batcher(self: &Arc<Self>) -> KeepAliveBatcher {
         let renewer = self.clone();
         let weight = |(caller, _): &(KeepAlive, Instant)| ids_of(caller);
-        let limits = BatchLimits { weight, weight_max: IDS_MAX, pace: Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)) };
+        let limits = BatchLimits {
+            weight,
+            weight_max: IDS_MAX,
+            pace: Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS)),
+        };
         Batcher::new(limits, move |calls: Vec<(KeepAlive, Instant)>| {
             let renewer = renewer.clone();
             async move {
-                let until = calls.iter().map(|(_, deadline)| *deadline).max().expect("there is a call");
+                let until =
+                    calls.iter().map(|(_, deadline)| *deadline).max().expect("there is a call");
                 let callers = calls.into_iter().map(|(caller, _)| caller).collect::<Vec<_>>();
                 let replies = timeout_at(until, renewer.keep(&callers)).await;
                 match replies.unwrap_or(Err(CommandFailure::Unknown(FailureReason::Timeout))) {
@@ -83,8 +90,8 @@ impl LeaseRenewer {
                 wait(&mut clock_changed).await;
                 continue;
             };
-            let counts =
-                injected!(self.flaws, KeepAliveWithoutRound) || (!round.expiring && self.confirm(&round).await?);
+            let counts = injected!(self.flaws, KeepAliveWithoutRound)
+                || (!round.expiring && self.confirm(&round).await?);
             if counts && let Some(replies) = self.replies(&round, callers) {
                 return Ok(replies);
             }
@@ -103,7 +110,10 @@ impl LeaseRenewer {
             let leadership = timers.leadership();
             let mut round = Round { leadership, moved: BTreeSet::new(), expiring: false };
             for caller in callers {
-                let live = caller.leases.iter().filter_map(|id| state.table.renewable(id, caller.by.as_ref()).ok());
+                let live = caller
+                    .leases
+                    .iter()
+                    .filter_map(|id| state.table.renewable(id, caller.by.as_ref()).ok());
                 for facts in live {
                     match timers.renew(facts.number, now) {
                         TimerState::Running => _ = round.moved.insert(facts.number),
@@ -144,14 +154,16 @@ impl LeaseRenewer {
                     Err(refusal) => return Some(Err(refusal)),
                 };
                 let is_running = timers.state(facts.number) == TimerState::Running;
-                if !round.moved.contains(&facts.number) || !(is_running || injected!(self.flaws, KeepAliveWithoutRound))
+                if !round.moved.contains(&facts.number)
+                    || !(is_running || injected!(self.flaws, KeepAliveWithoutRound))
                 {
                     return None;
                 }
                 Some(Ok(state.table.keep_alive_reply(&facts, tokens)))
             };
             let reply = |caller: &KeepAlive| {
-                let leases = caller.each().map(|lease| renewed(lease, caller)).collect::<Option<_>>()?;
+                let leases =
+                    caller.each().map(|lease| renewed(lease, caller)).collect::<Option<_>>()?;
                 Some(ForwardReply::KeptAlive { leases, revision })
             };
             callers.iter().map(reply).collect::<Option<_>>()
@@ -166,7 +178,8 @@ impl LeaseRenewer {
         loop {
             clock_changed.borrow_and_update();
             self.view.wait_for(read.index).await.map_err(CommandFailure::NotApplied)?;
-            let number = self.view.now().table.renewable(lease, None).ok().map(|facts| facts.number);
+            let number =
+                self.view.now().table.renewable(lease, None).ok().map(|facts| facts.number);
             let left = self.clock.timers_of(read.leadership, |timers| {
                 number.and_then(|number| timers.time_left(number, Instant::now()))
             });
@@ -176,7 +189,9 @@ impl LeaseRenewer {
                     return Ok(ForwardReply::Lease { index: read.index, left_ms });
                 }
                 // The timers may be about to start.
-                None if self.leadership.leader() == KnownLeader::ThisNode => wait(&mut clock_changed).await,
+                None if self.leadership.leader() == KnownLeader::ThisNode => {
+                    wait(&mut clock_changed).await
+                }
                 None => return Err(NOT_LEADER),
             }
         }

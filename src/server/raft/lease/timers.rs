@@ -5,7 +5,10 @@
 //! that renewing a lease costs one hash. [`LeaseClock`] is where the state machine, keep-alives and
 //! the expiry of leases share the timers.
 
-#![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
+#![allow(
+    clippy::disallowed_types,
+    reason = "the hash maps are only looked into, so their order does not count"
+)]
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -79,7 +82,11 @@ impl LeaseTimers {
     fn insert(&mut self, number: u64, ttl_ms: u64, now: Instant) {
         let ttl = Duration::from_millis(ttl_ms);
         let deadline = now + ttl;
-        if self.leases.insert(number, Timer { ttl, deadline, expiring: false, was_restarted: false }).is_none() {
+        if self
+            .leases
+            .insert(number, Timer { ttl, deadline, expiring: false, was_restarted: false })
+            .is_none()
+        {
             self.queue.push(Reverse((deadline, number)));
         }
     }
@@ -117,7 +124,8 @@ impl LeaseTimers {
     pub fn resume(&mut self, outage: Duration, now: Instant) {
         for timer in self.leases.values_mut().filter(|timer| !timer.expiring) {
             let full = now + timer.ttl;
-            timer.deadline = if timer.was_restarted { full.min(timer.deadline + outage) } else { full };
+            timer.deadline =
+                if timer.was_restarted { full.min(timer.deadline + outage) } else { full };
             timer.was_restarted = true;
         }
     }
@@ -174,14 +182,20 @@ impl LeaseTimers {
         }
         let mut queued = HashMap::new();
         for Reverse((at, number)) in &self.queue {
-            queued.entry(*number).and_modify(|first: &mut Instant| *first = (*at).min(*first)).or_insert(*at);
+            queued
+                .entry(*number)
+                .and_modify(|first: &mut Instant| *first = (*at).min(*first))
+                .or_insert(*at);
         }
         for (number, timer) in &self.leases {
             if timer.expiring {
                 assert!(timer.deadline <= now, "lease {number} expires before its deadline");
             } else {
                 let latest = timer.deadline.max(now + RETRY);
-                assert!(queued.get(number).is_some_and(|at| *at <= latest), "lease {number} is not queued in time");
+                assert!(
+                    queued.get(number).is_some_and(|at| *at <= latest),
+                    "lease {number} is not queued in time"
+                );
             }
         }
     }
@@ -203,7 +217,9 @@ impl LeaseTimers {
             // More leases were due than one log entry may end: they must not wait for the next
             // look.
             Some(Reverse((due, _))) if *due <= looked => looked,
-            Some(Reverse((due, _))) => (*due).clamp(looked + LOOK_PERIOD_MIN, looked + LOOK_PERIOD_MAX),
+            Some(Reverse((due, _))) => {
+                (*due).clamp(looked + LOOK_PERIOD_MIN, looked + LOOK_PERIOD_MAX)
+            }
             None => looked + LOOK_PERIOD_MAX,
         }
     }
@@ -293,7 +309,11 @@ impl LeaseClock {
     }
 
     /// Reads or changes the timers of this leadership, as [`timers`](Self::timers) does.
-    pub fn timers_of<T>(&self, leadership: u64, work: impl FnOnce(&mut LeaseTimers) -> T) -> Option<T> {
+    pub fn timers_of<T>(
+        &self,
+        leadership: u64,
+        work: impl FnOnce(&mut LeaseTimers) -> T,
+    ) -> Option<T> {
         self.timers(|timers| (timers.leadership() == leadership).then(|| work(timers))).flatten()
     }
 

@@ -65,7 +65,11 @@ impl LogCache {
                 self.origin = self.first;
             }
         }
-        assert_eq!(entry.log_id.index(), self.first + self.entries.len() as u64, "the log has no hole");
+        assert_eq!(
+            entry.log_id.index(),
+            self.first + self.entries.len() as u64,
+            "the log has no hole"
+        );
         self.last = Some(entry.log_id);
         if self.marks.back().is_none_or(|(_, before)| self.written >= before + MARK_BYTES) {
             self.marks.push_back((entry.log_id.index(), self.written));
@@ -84,7 +88,8 @@ impl LogCache {
     /// means that some of them are purged.
     pub fn bytes_from(&self, next: u64) -> Option<u64> {
         let at = self.marks.partition_point(|(index, _)| *index <= next);
-        let before = self.marks.get(at.saturating_sub(1)).map_or(self.written, |(_, before)| *before);
+        let before =
+            self.marks.get(at.saturating_sub(1)).map_or(self.written, |(_, before)| *before);
         (next >= self.begin()).then(|| self.written - before)
     }
 

@@ -37,15 +37,34 @@ const OWNER_TITLE: &str = "quorate cp data";
 pub enum RaftStartError {
     #[error("cannot use the data directory {}: {source}; {}", path.display(), advice(source))]
     Unusable { path: PathBuf, source: io::Error },
-    #[error("the data directory {} is in use by another process; stop that one, or choose another with --data", path.display())]
+    #[error(
+        "the data directory {} is in use by another process; stop that one, or choose another with \
+         --data",
+        path.display()
+    )]
     InUse { path: PathBuf },
-    #[error("the data directory {} belongs to node {found}, not to node {wanted}; its files are of different nodes: {REPLACE_NODE}", path.display())]
+    #[error(
+        "the data directory {} belongs to node {found}, not to node {wanted}; its files are of \
+         different nodes: {REPLACE_NODE}",
+        path.display()
+    )]
     OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
-    #[error("the data directory {} belongs to the cluster {found:?}, not to {wanted:?}; choose another with --data", path.display())]
+    #[error(
+        "the data directory {} belongs to the cluster {found:?}, not to {wanted:?}; choose another \
+         with --data",
+        path.display()
+    )]
     OtherCluster { path: PathBuf, found: String, wanted: String },
-    #[error("the data directory {} is of format {found}, this program reads format {DATA_FORMAT}; use the version of quorate that wrote it", path.display())]
+    #[error(
+        "the data directory {} is of format {found}, this program reads format {DATA_FORMAT}; use \
+         the version of quorate that wrote it",
+        path.display()
+    )]
     OtherVersion { path: PathBuf, found: String },
-    #[error("the data in {} is damaged: {why}; nothing was changed. To go on, {REPLACE_NODE}", path.display())]
+    #[error(
+        "the data in {} is damaged: {why}; nothing was changed. To go on, {REPLACE_NODE}",
+        path.display()
+    )]
     Damaged { path: PathBuf, why: String },
     #[error("Raft cannot start: {0}")]
     Raft(String),
@@ -78,7 +97,11 @@ pub struct SledDatabase {
 
 impl SledDatabase {
     /// Opens or creates the database in this directory.
-    pub fn open(disk: &dyn Disk, path: &Path, barrier: Box<dyn Barrier>) -> Result<Self, RaftStartError> {
+    pub fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        barrier: Box<dyn Barrier>,
+    ) -> Result<Self, RaftStartError> {
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
         disk.create_directory(path).map_err(unusable)?;
         let db = disk.open_database(path).map_err(|error| match error {
@@ -159,10 +182,17 @@ impl DataOwner {
             Err(source) => return Err(RaftStartError::Unusable { path: path(), source }),
         };
         let mut lines = text.lines();
-        let damaged =
-            || RaftStartError::Damaged { path: path(), why: format!("its file {OWNER_FILE:?} is unreadable") };
-        let mut field =
-            |name: &str| lines.next().and_then(|line| line.strip_prefix(name)).map(str::to_owned).ok_or_else(damaged);
+        let damaged = || RaftStartError::Damaged {
+            path: path(),
+            why: format!("its file {OWNER_FILE:?} is unreadable"),
+        };
+        let mut field = |name: &str| {
+            lines
+                .next()
+                .and_then(|line| line.strip_prefix(name))
+                .map(str::to_owned)
+                .ok_or_else(damaged)
+        };
         field(OWNER_TITLE)?;
         let format = field("format ")?;
         if format != DATA_FORMAT.to_string() {
@@ -170,7 +200,11 @@ impl DataOwner {
         }
         let cluster = field("cluster ")?;
         if cluster != self.cluster {
-            return Err(RaftStartError::OtherCluster { path: path(), found: cluster, wanted: self.cluster.clone() });
+            return Err(RaftStartError::OtherCluster {
+                path: path(),
+                found: cluster,
+                wanted: self.cluster.clone(),
+            });
         }
         let node = field("node ")?.parse().map_err(|_| damaged())?;
         if node != self.node {
@@ -219,7 +253,12 @@ pub struct SyncSummary {
 impl Default for SyncTimes {
     fn default() -> Self {
         let empty = Histogram::new_with_max(MICROS_MAX, 2).expect("the bounds are in order");
-        let recent = Recent { began: Instant::now(), present: empty.clone(), former: empty, under_way: None };
+        let recent = Recent {
+            began: Instant::now(),
+            present: empty.clone(),
+            former: empty,
+            under_way: None,
+        };
         Self { all: OnceLock::new(), recent: Mutex::new(recent), busy_since: Mutex::default() }
     }
 }
@@ -247,7 +286,10 @@ impl SyncTimes {
 
     /// Returns how long the log's thread has been busy with its present work.
     pub fn stall(&self) -> Duration {
-        self.busy_since.lock().expect("no panic while held").map_or(Duration::ZERO, |since| since.elapsed())
+        self.busy_since
+            .lock()
+            .expect("no panic while held")
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Records the times of all further syncs in this histogram, too.
@@ -270,7 +312,10 @@ impl SyncTimes {
         };
         let time = |micros| Duration::from_micros(micros);
         let slowest = time(times.max());
-        (!times.is_empty()).then(|| SyncSummary { median: time(times.value_at_quantile(0.5)).min(slowest), slowest })
+        (!times.is_empty()).then(|| SyncSummary {
+            median: time(times.value_at_quantile(0.5)).min(slowest),
+            slowest,
+        })
     }
 
     /// Returns the recent times, without those that are too old at `now`.
@@ -306,13 +351,19 @@ mod tests {
         times.time(|| {
             std::thread::sleep(Duration::from_millis(30));
             let hanging = times.summary().unwrap();
-            assert!(hanging.slowest >= Duration::from_millis(30) && hanging.median == hanging.slowest, "{hanging:?}");
+            assert!(
+                hanging.slowest >= Duration::from_millis(30) && hanging.median == hanging.slowest,
+                "{hanging:?}"
+            );
         });
         for _ in 0..10 {
             times.time(|| {});
         }
         let summary = times.summary().unwrap();
-        assert!(summary.slowest >= Duration::from_millis(30) && summary.median < summary.slowest, "{summary:?}");
+        assert!(
+            summary.slowest >= Duration::from_millis(30) && summary.median < summary.slowest,
+            "{summary:?}"
+        );
     }
 
     #[test]

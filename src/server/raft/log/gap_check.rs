@@ -66,9 +66,15 @@ impl GapCheck {
 impl LogEnd {
     /// Returns what is missing from a log with this end, or none.
     pub fn missing(&self, found: &LogEnd) -> Option<String> {
-        let end = |note: &LogEnd| note.last.map_or("nothing".to_owned(), |last| format!("entry {}", last.index()));
+        let end = |note: &LogEnd| {
+            note.last.map_or("nothing".to_owned(), |last| format!("entry {}", last.index()))
+        };
         if self.last.map(|last| last.index()) > found.last.map(|last| last.index()) {
-            return Some(format!("the log had gone as far as {}, but only {} is found", end(self), end(found)));
+            return Some(format!(
+                "the log had gone as far as {}, but only {} is found",
+                end(self),
+                end(found)
+            ));
         }
         let forgotten = match (&self.vote, &found.vote) {
             (Some(_), None) => true,
@@ -129,7 +135,9 @@ impl<'a> DatabaseCopy<'a> {
                 // The log itself may have filled the disk, and only a running node can shorten it.
                 Err(e) if is_disk_full(&e) => {
                     disk.remove(&copying)?;
-                    tracing::warn!("no room to copy the Raft log before it is checked: {e}; starting without");
+                    tracing::warn!(
+                        "no room to copy the Raft log before it is checked: {e}; starting without"
+                    );
                 }
                 Err(e) => return Err(e),
             }

@@ -116,7 +116,8 @@ impl Journal {
 
 /// Reads the entries of one generation.
 pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> Result<Vec<LogEntry>, Damage> {
-    let file = disk.read(path).map_err(|e| Damage(format!("the log's journal cannot be read: {e}")))?;
+    let file =
+        disk.read(path).map_err(|e| Damage(format!("the log's journal cannot be read: {e}")))?;
     let mut rest = Bytes::from(file);
     let mut entries = Vec::new();
     while let Some((first, record)) = next_record(&mut rest, generation) {

@@ -100,7 +100,8 @@ fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
         KIND_BLANK => EntryPayload::Blank,
         KIND_COMMAND => EntryPayload::Normal(Proposal::from_bytes(bytes)),
         KIND_MEMBERSHIP => EntryPayload::Membership(
-            RaftMembership::decode(&bytes).map_err(|e| Damage(format!("entry {index} holds no membership: {e}")))?,
+            RaftMembership::decode(&bytes)
+                .map_err(|e| Damage(format!("entry {index} holds no membership: {e}")))?,
         ),
         kind => return Err(Damage(format!("entry {index} is of an unknown kind, {kind}"))),
     };
@@ -123,7 +124,11 @@ impl ChunkWriter {
         if self.count == 0 {
             self.begin(entry.log_id.index());
         }
-        assert_eq!(entry.log_id.index(), self.first + u64::from(self.count), "entries of a chunk are consecutive");
+        assert_eq!(
+            entry.log_id.index(),
+            self.first + u64::from(self.count),
+            "entries of a chunk are consecutive"
+        );
         let at = self.bytes.len();
         put_with_length(entry, &mut self.bytes);
         self.count += 1;
@@ -168,7 +173,10 @@ pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
         return Err(damage("is cut short"));
     }
     if bytes[0] != CHUNK_VERSION {
-        return Err(damage(&format!("is of version {}; this program reads {CHUNK_VERSION}", bytes[0])));
+        return Err(damage(&format!(
+            "is of version {}; this program reads {CHUNK_VERSION}",
+            bytes[0]
+        )));
     }
     let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
     if crc32c::crc32c(content).to_le_bytes() != crc {
@@ -292,7 +300,9 @@ impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> ChunkReader<R> {
     /// Joins the pieces of a chunk. Returns none if the log ends within the chunk. If that chunk
     /// was acknowledged, the journal has it, or else the gap check reports the loss.
     fn whole(&mut self, at: RowKey, value: Vec<u8>) -> io::Result<Option<Bytes>> {
-        let damage = |why: String| io::Error::other(Damage(format!("the log from entry {} on {why}", at.first)));
+        let damage = |why: String| {
+            io::Error::other(Damage(format!("the log from entry {} on {why}", at.first)))
+        };
         if at.piece != 0 {
             return Err(damage(format!("has no beginning: piece {} lies alone", at.piece)));
         }
@@ -323,7 +333,10 @@ mod tests {
 
     fn command(index: u64, len: usize) -> LogEntry {
         let bytes = vec![index as u8; len];
-        LogEntry::new(LogId::new_term_index(7, index), EntryPayload::Normal(Proposal::from_bytes(bytes.into())))
+        LogEntry::new(
+            LogId::new_term_index(7, index),
+            EntryPayload::Normal(Proposal::from_bytes(bytes.into())),
+        )
     }
 
     #[test]
@@ -333,7 +346,8 @@ mod tests {
         let mut chunks = entries.iter().filter_map(|entry| writer.push(entry)).collect::<Vec<_>>();
         chunks.extend(writer.finish());
         assert!(chunks.len() > 1 && chunks.iter().all(|(_, bytes)| bytes.len() <= CHUNK_LEN_MAX));
-        let back = chunks.into_iter().flat_map(|(first, bytes)| read_chunk(first, bytes.into()).unwrap());
+        let back =
+            chunks.into_iter().flat_map(|(first, bytes)| read_chunk(first, bytes.into()).unwrap());
         assert_eq!(back.collect::<Vec<_>>(), entries);
     }
 
@@ -357,7 +371,10 @@ mod tests {
 
     fn entry(index: u64, len: usize) -> LogEntry {
         let bytes = (0..len).map(|at| (at / 7 + index as usize) as u8).collect::<Vec<_>>();
-        LogEntry::new(LogId::new_term_index(7, index), EntryPayload::Normal(Proposal::from_bytes(bytes.into())))
+        LogEntry::new(
+            LogId::new_term_index(7, index),
+            EntryPayload::Normal(Proposal::from_bytes(bytes.into())),
+        )
     }
 
     /// Returns the rows as sled would.
@@ -373,13 +390,15 @@ mod tests {
     }
 
     fn read(rows: &[Row]) -> io::Result<Vec<LogEntry>> {
-        let chunks = ChunkReader::from(0, rows.iter().cloned().map(Ok)).collect::<io::Result<Vec<_>>>()?;
+        let chunks =
+            ChunkReader::from(0, rows.iter().cloned().map(Ok)).collect::<io::Result<Vec<_>>>()?;
         Ok(chunks.concat())
     }
 
     #[test]
     fn long_and_short_entries_are_read_back_in_order_and_no_value_is_too_long() {
-        let lengths = [10, 65_000, 65_536, 20, 20, 1_200_000, 131_072, 5, CHUNK_LEN_MAX - 30, CHUNK_LEN_MAX];
+        let lengths =
+            [10, 65_000, 65_536, 20, 20, 1_200_000, 131_072, 5, CHUNK_LEN_MAX - 30, CHUNK_LEN_MAX];
         let entries = (3..).zip(lengths).map(|(index, len)| entry(index, len)).collect::<Vec<_>>();
         let rows = rows(&entries);
         assert!(rows.iter().all(|(_, value)| value.len() <= CHUNK_LEN_MAX));
@@ -421,7 +440,12 @@ mod tests {
 
     #[test]
     fn pieces_lie_between_their_chunk_and_the_next_one() {
-        let keys = [chunk_key(5).to_vec(), piece_key(5, 1).to_vec(), piece_key(5, 300).to_vec(), chunk_key(6).to_vec()];
+        let keys = [
+            chunk_key(5).to_vec(),
+            piece_key(5, 1).to_vec(),
+            piece_key(5, 300).to_vec(),
+            chunk_key(6).to_vec(),
+        ];
         assert!(keys.is_sorted());
         let place = |first, piece| Some(RowKey { first, piece });
         let places = [place(5, 0), place(5, 1), place(5, 300), place(6, 0)];

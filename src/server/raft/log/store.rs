@@ -128,8 +128,10 @@ impl LogStore {
                 return Err(other);
             }
         };
-        let journal = Journal::open(files, &journal_of(path), limits.journal_bytes).map_err(unusable)?;
-        let recovery = cache.last().map(|last| last.index()).filter(|_| cache.last() > cache.committed);
+        let journal =
+            Journal::open(files, &journal_of(path), limits.journal_bytes).map_err(unusable)?;
+        let recovery =
+            cache.last().map(|last| last.index()).filter(|_| cache.last() > cache.committed);
         let next = cache.next_index();
         let last = cache.last();
         let committed = cache.committed;
@@ -323,25 +325,33 @@ fn check(
         Some([layout::DATA_FORMAT]) if generation.is_some() => {}
         // A new log, or one whose first start was interrupted.
         None if !required && note.is_none() => {}
-        Some([layout::DATA_FORMAT]) | None => return Err("the beginning of the Raft log is missing".into()),
+        Some([layout::DATA_FORMAT]) | None => {
+            return Err("the beginning of the Raft log is missing".into());
+        }
         Some(_) => return Err("its log is of another format".into()),
     }
     let mut cache = load(disk, cache_bytes_max)?;
     let unfinished = match generation {
-        Some(generation) => journal::read(files, &journal_of(disk.path()), &generation).map_err(|e| e.to_string())?,
+        Some(generation) => journal::read(files, &journal_of(disk.path()), &generation)
+            .map_err(|e| e.to_string())?,
         None => Vec::new(),
     };
     let unfinished = append_journal(&mut cache, unfinished)?;
     let found = LogEnd { last: cache.last(), vote: cache.vote };
     match note.and_then(|note| note.missing(&found)) {
         Some(missing) => Err(missing),
-        None if required && note.is_none() => Err("its file log-end is unreadable, so entries may be missing".into()),
+        None if required && note.is_none() => {
+            Err("its file log-end is unreadable, so entries may be missing".into())
+        }
         None => Ok((cache, unfinished)),
     }
 }
 
 /// Adds the journal's entries to the cache, and returns those that sled does not have.
-fn append_journal(cache: &mut LogCache, mut journal: Vec<LogEntry>) -> Result<Vec<LogEntry>, String> {
+fn append_journal(
+    cache: &mut LogCache,
+    mut journal: Vec<LogEntry>,
+) -> Result<Vec<LogEntry>, String> {
     let next = cache.next_index();
     let lacking = journal.split_off(journal.partition_point(|entry| entry.log_id.index() < next));
     let before = journal.last().map(|entry| entry.log_id);
@@ -430,8 +440,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ) -> impl Stream<Item = io::Result<LogEntry>> + OptionalSend {
         let (start, end) = bounds(&range);
         let entries = match self.read(start, end, usize::MAX).await {
-            Ok(entries) if lack_beginning(&entries, start) || (entries.is_empty() && start < end) => {
-                Err(io::Error::other(format!("entry {start} is to be applied, and is not in the log any more")))
+            Ok(entries)
+                if lack_beginning(&entries, start) || (entries.is_empty() && start < end) =>
+            {
+                Err(io::Error::other(format!(
+                    "entry {start} is to be applied, and is not in the log any more"
+                )))
             }
             other => other,
         };
@@ -479,7 +493,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             saved.await.map_err(|_| log_closed())??;
         }
         self.cache().vote = Some(*vote);
-        self.set_vote_progress(VoteProgress::Saved { vote: *vote, at: Instant::now(), took: began.elapsed() });
+        self.set_vote_progress(VoteProgress::Saved {
+            vote: *vote,
+            at: Instant::now(),
+            took: began.elapsed(),
+        });
         Ok(())
     }
 
@@ -517,8 +535,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if committed > last_log_id.map(|last| last.index()) {
             // This may be the last copy of those entries (protocol T9).
             return Err(io::Error::other(
-                "the leader lacks committed entries, so some node runs on an older copy of its data directory. To keep \
-                 the entries, stop all nodes and use `quorate restore --from` with this node's directory",
+                "the leader lacks committed entries, so some node runs on an older copy of its \
+                 data directory. To keep the entries, stop all nodes and use `quorate restore \
+                 --from` with this node's directory",
             ));
         }
         self.cache().truncate_after(last_log_id);

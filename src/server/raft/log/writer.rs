@@ -152,7 +152,8 @@ impl LogWriter {
             self.sync_times.set_busy(false);
             if let Err(e) = result {
                 (self.world.fatal)(&format!(
-                    "cannot write the Raft log in {}: {e}; this node stops, since nothing can be promised any more",
+                    "cannot write the Raft log in {}: {e}; this node stops, since nothing can be \
+                     promised any more",
                     self.disk.path().display()
                 ));
                 // No success may be reported from here on: callers find the queue closed.
@@ -168,9 +169,15 @@ impl LogWriter {
 
     fn assert_invariants(&self) {
         let durable = *self.durable.borrow();
-        assert!(self.last.is_none_or(|last| last.index() < durable), "every written entry is durable");
+        assert!(
+            self.last.is_none_or(|last| last.index() < durable),
+            "every written entry is durable"
+        );
         assert!(self.full_chunks.is_empty(), "sled has all full chunks");
-        assert!(self.vote == self.durable_vote || !self.journal.has_room(), "a new vote needs a checkpoint");
+        assert!(
+            self.vote == self.durable_vote || !self.journal.has_room(),
+            "a new vote needs a checkpoint"
+        );
     }
 
     fn idle(&mut self, idle_after: &mut Option<Duration>) -> io::Result<()> {
@@ -201,7 +208,8 @@ impl LogWriter {
             self.durable.send_if_modified(|durable| std::mem::replace(durable, next) != next);
         }
         for waiter in waiters {
-            let result = result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
+            let result =
+                result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
             match waiter {
                 Waiter::Flushed(flushed) => flushed.io_completed(result),
                 Waiter::Done(done) => {
@@ -284,7 +292,9 @@ impl LogWriter {
                 // openraft wants to know how far the log is on disk. Of several appends in a row
                 // the last callback says it all, and each callback would wake openraft's task.
                 match (&flushed, waiters.last_mut()) {
-                    (IOFlushed::Notify(_), Some(Waiter::Flushed(last @ IOFlushed::Notify(_)))) => *last = flushed,
+                    (IOFlushed::Notify(_), Some(Waiter::Flushed(last @ IOFlushed::Notify(_)))) => {
+                        *last = flushed
+                    }
                     _ => waiters.push(Waiter::Flushed(flushed)),
                 }
                 entries.iter().for_each(|entry| self.journal.push(entry));
@@ -308,7 +318,9 @@ impl LogWriter {
                 self.last = self.last.max(Some(upto));
                 self.purge_below = Some(upto.index() + 1);
                 let next = upto.index() + 1;
-                self.durable.send_if_modified(|durable| next > *durable && std::mem::replace(durable, next) != next);
+                self.durable.send_if_modified(|durable| {
+                    next > *durable && std::mem::replace(durable, next) != next
+                });
             }
             LogOp::Read { from, to, bytes_max, reply } => {
                 self.end_chunk()?;
@@ -355,7 +367,9 @@ impl LogWriter {
 
     /// Writes the commit index to sled. Returns false if sled has it already.
     fn note_committed(&mut self) -> io::Result<bool> {
-        let Some(committed) = self.committed().filter(|committed| Some(*committed) > self.noted_committed) else {
+        let Some(committed) =
+            self.committed().filter(|committed| Some(*committed) > self.noted_committed)
+        else {
             return Ok(false);
         };
         // Entries first: the commit index in sled must never be ahead of its entries.
@@ -407,7 +421,9 @@ impl LogWriter {
         for key in self.disk.keys(&layout::chunk_key(0)) {
             let key = key?;
             match RowKey::of(&key) {
-                Some(place) if place.first <= below && keys.len() <= PURGE_KEYS_MAX => keys.push((place.first, key)),
+                Some(place) if place.first <= below && keys.len() <= PURGE_KEYS_MAX => {
+                    keys.push((place.first, key))
+                }
                 _ => break,
             }
         }
@@ -446,7 +462,8 @@ impl LogWriter {
                 if index != from + entries.len() as u64 {
                     // The first entries may have been purged while the request waited. The caller
                     // handles that.
-                    let hole = || io::Error::other(format!("the log has a hole before entry {index}"));
+                    let hole =
+                        || io::Error::other(format!("the log has a hole before entry {index}"));
                     return if entries.is_empty() { Ok(entries) } else { Err(hole()) };
                 }
                 entries.push(entry);

@@ -39,18 +39,28 @@ impl Charges {
 
     /// Removes a lease together with its entries, although later steps may release those.
     pub fn remove_lease(&mut self, number: u64, id: &LeaseId, credential: &Option<CredentialName>) {
-        let bytes = Table::lease_bytes(Some(id), credential.as_ref()) + self.entry_bytes.remove(&number).unwrap_or(0);
+        let bytes = Table::lease_bytes(Some(id), credential.as_ref())
+            + self.entry_bytes.remove(&number).unwrap_or(0);
         self.ledger.replace(credential, LeaseUsage { leases: 1, bytes }, LeaseUsage::default());
     }
 
-    fn change_entries(&mut self, number: u64, credential: &Option<CredentialName>, change: impl Fn(usize) -> usize) {
+    fn change_entries(
+        &mut self,
+        number: u64,
+        credential: &Option<CredentialName>,
+        change: impl Fn(usize) -> usize,
+    ) {
         let old = self.entry_bytes.get(&number).unwrap_or(0);
         let new = change(old);
         match new {
             0 => self.entry_bytes.remove(&number),
             _ => self.entry_bytes.insert(&number, &new),
         };
-        self.ledger.replace(credential, LeaseUsage { leases: 0, bytes: old }, LeaseUsage { leases: 0, bytes: new });
+        self.ledger.replace(
+            credential,
+            LeaseUsage { leases: 0, bytes: old },
+            LeaseUsage { leases: 0, bytes: new },
+        );
     }
 }
 
@@ -114,9 +124,10 @@ impl SizedTable for Table {
         // Each member is charged for the row of its group, because it may be the only member.
         let (key_len, group_row) = match holder {
             Holder::Owner(name, _) => (name.as_str().len(), 0),
-            Holder::Member(group, member) => {
-                (group.as_str().len() + member.as_str().len(), GROUP_ROW_BYTES + group.as_str().len())
-            }
+            Holder::Member(group, member) => (
+                group.as_str().len() + member.as_str().len(),
+                GROUP_ROW_BYTES + group.as_str().len(),
+            ),
         };
         let binding = lease.map_or(0, |_| BINDING_ROW_BYTES + key_len);
         with_overhead(ENTRY_ROW_BYTES + text_len(holder, meta, lease) + binding + group_row)
@@ -124,7 +135,9 @@ impl SizedTable for Table {
 
     fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
         let id_len = lease.map_or(0, |lease| lease.as_str().len());
-        with_overhead(LEASE_ROW_BYTES + 2 * id_len + credential.map_or(0, |name| name.as_str().len()))
+        with_overhead(
+            LEASE_ROW_BYTES + 2 * id_len + credential.map_or(0, |name| name.as_str().len()),
+        )
     }
 
     fn new_group_bytes(&self, _: &Holder) -> usize {

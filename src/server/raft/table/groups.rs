@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use quorate_api::{Change, EndReason, EndTime, Entry, Group, Holder, Member, Outcome, Page, Refusal, Token};
+use quorate_api::{
+    Change, EndReason, EndTime, Entry, Group, Holder, Member, Outcome, Page, Refusal, Token,
+};
 use serde::de::{Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -30,7 +32,11 @@ impl Groups {
     }
 
     /// Returns the members of a group from the beginning of a page on.
-    pub fn members(&self, group: &Group, page: &Page) -> impl Iterator<Item = (Member, Grant)> + use<'_> {
+    pub fn members(
+        &self,
+        group: &Group,
+        page: &Page,
+    ) -> impl Iterator<Item = (Member, Grant)> + use<'_> {
         self.members.page(&group_prefix(group), page).map(|((_, member), grant)| (member, grant))
     }
 
@@ -75,7 +81,9 @@ impl Serialize for Groups {
         }
 
         let mut map = serializer.serialize_map(Some(self.sizes.len()))?;
-        self.sizes.iter().try_for_each(|(group, size)| map.serialize_entry(&group, &Members(self, &group, size)))?;
+        self.sizes.iter().try_for_each(|(group, size)| {
+            map.serialize_entry(&group, &Members(self, &group, size))
+        })?;
         map.end()
     }
 }
@@ -101,7 +109,9 @@ impl<'de> Deserialize<'de> for Groups {
                         members.push(&(group.clone(), member), &grant)
                     }))?;
                     if group.as_str().contains('\0') || !sizes.push(&group, &size) {
-                        return Err(A::Error::custom("a group has a zero byte, or is out of order"));
+                        return Err(A::Error::custom(
+                            "a group has a zero byte, or is out of order",
+                        ));
                     }
                 }
                 Ok(Groups { members: members.finish(), sizes: sizes.finish() })
@@ -130,7 +140,13 @@ impl Table {
         self.groups.get(group, member).filter(|grant| self.leases.shows(grant.lease.as_ref(), key))
     }
 
-    pub(super) fn join(&mut self, group: &Group, member: &Member, new: Grant, events: &mut Events) -> Outcome {
+    pub(super) fn join(
+        &mut self,
+        group: &Group,
+        member: &Member,
+        new: Grant,
+        events: &mut Events,
+    ) -> Outcome {
         if let Some(refusal) = new.lease.as_ref().and_then(|lease| self.leases.refusal(lease)) {
             return Outcome::Refused(refusal);
         }
@@ -144,7 +160,8 @@ impl Table {
             Some(grant) => {
                 self.leases.unbind(&grant, key());
                 let previous = Some(Box::new(grant.entry(holder.clone())));
-                let grant = Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..grant };
+                let grant =
+                    Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..grant };
                 self.leases.bind(&grant, key());
                 let entry = grant.entry(holder);
                 self.groups.insert(group, member, &grant);
@@ -174,7 +191,8 @@ impl Table {
         let current = self.membership(group, member).map(|grant| grant.token);
         match self.end_time(current, token) {
             Ok(EndTime::Now) => {
-                let change = self.end_member(group, member, EndReason::Given).expect("it has joined");
+                let change =
+                    self.end_member(group, member, EndReason::Given).expect("it has joined");
                 self.changed(vec![change], events);
                 Outcome::Ended(EndTime::Now)
             }
@@ -187,7 +205,12 @@ impl Table {
     }
 
     /// Removes a membership. The caller counts the revision.
-    pub(super) fn end_member(&mut self, group: &Group, member: &Member, reason: EndReason) -> Option<Change> {
+    pub(super) fn end_member(
+        &mut self,
+        group: &Group,
+        member: &Member,
+        reason: EndReason,
+    ) -> Option<Change> {
         let grant = self.groups.remove(group, member)?;
         self.leases.unbind(&grant, Key::Member(group.clone(), member.clone()));
         let entry = grant.entry(Holder::Member(group.clone(), member.clone()));

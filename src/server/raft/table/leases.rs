@@ -8,8 +8,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    Change, CredentialName, EndReason, EndTime, Group, KeepAliveReply, LeaseId, LeaseInfo, Member, Name, Outcome, Page,
-    Refusal, Token, TokenDigest,
+    Change, CredentialName, EndReason, EndTime, Group, KeepAliveReply, LeaseId, LeaseInfo, Member,
+    Name, Outcome, Page, Refusal, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +68,8 @@ impl PackedKey for (u64, Option<Key>) {
             None => number.to_vec(),
             Some(Key::Name(name)) => [&number, &[0][..], name.as_str().as_bytes()].concat(),
             Some(Key::Member(group, member)) => {
-                [&number, &[1][..], group.as_str().as_bytes(), &[0], member.as_str().as_bytes()].concat()
+                [&number, &[1][..], group.as_str().as_bytes(), &[0], member.as_str().as_bytes()]
+                    .concat()
             }
         };
         key.into()
@@ -180,8 +181,11 @@ impl Leases {
 
     /// Checks that the parts of a table with this revision fit together.
     pub fn check(&self, revision: u64) -> Result<(), &'static str> {
-        let is_live = |number: u64, id: &LeaseId| self.number(id) == Some(number) && number <= revision;
-        if self.ids.len() != self.live.len() || !self.ids.iter().all(|(number, id)| is_live(number, &id)) {
+        let is_live =
+            |number: u64, id: &LeaseId| self.number(id) == Some(number) && number <= revision;
+        if self.ids.len() != self.live.len()
+            || !self.ids.iter().all(|(number, id)| is_live(number, &id))
+        {
             return Err("a lease and its number do not fit together");
         }
         let mut bound = BTreeMap::<u64, u64>::new();
@@ -191,19 +195,29 @@ impl Leases {
             }
             *bound.entry(number).or_default() += 1;
         }
-        let counted = |lease: Lease| lease.entries == bound.get(&lease.number).copied().unwrap_or(0);
-        let is_known = |number: &u64| self.has_number(*number) != self.ending.0.contains_key(number);
+        let counted =
+            |lease: Lease| lease.entries == bound.get(&lease.number).copied().unwrap_or(0);
+        let is_known =
+            |number: &u64| self.has_number(*number) != self.ending.0.contains_key(number);
         if !bound.keys().all(is_known) || !self.live.iter().all(|(_, lease)| counted(lease)) {
             return Err("a lease and its entries do not fit together");
         }
         let mut digests = BTreeMap::<u64, TokenDigest>::new();
-        self.tokens.iter().for_each(|(token, number)| digests.entry(number).or_default().toggle(token));
-        let has_digest = |lease: Lease| lease.digest == digests.get(&lease.number).copied().unwrap_or_default();
-        if self.tokens.len() != self.bound.len() || !self.live.iter().all(|(_, lease)| has_digest(lease)) {
+        self.tokens
+            .iter()
+            .for_each(|(token, number)| digests.entry(number).or_default().toggle(token));
+        let has_digest =
+            |lease: Lease| lease.digest == digests.get(&lease.number).copied().unwrap_or_default();
+        if self.tokens.len() != self.bound.len()
+            || !self.live.iter().all(|(_, lease)| has_digest(lease))
+        {
             return Err("a lease and its tokens do not fit together");
         }
-        let has_ended = |at: u64, id: &LeaseId| self.ended.get(id) == Some(at) && !self.live.contains_key(id);
-        if self.ended.len() != self.ended_at.len() || !self.ended_at.iter().all(|(at, id)| has_ended(at, &id)) {
+        let has_ended =
+            |at: u64, id: &LeaseId| self.ended.get(id) == Some(at) && !self.live.contains_key(id);
+        if self.ended.len() != self.ended_at.len()
+            || !self.ended_at.iter().all(|(at, id)| has_ended(at, &id))
+        {
             return Err("a lease has ended and has not");
         }
         Ok(())
@@ -219,7 +233,12 @@ impl Leases {
     }
 
     fn facts(&self, lease: &Lease) -> LeaseFacts {
-        LeaseFacts { number: lease.number, ttl_ms: lease.ttl_ms, entries: lease.entries, digest: lease.digest }
+        LeaseFacts {
+            number: lease.number,
+            ttl_ms: lease.ttl_ms,
+            entries: lease.entries,
+            digest: lease.digest,
+        }
     }
 
     /// Binds a new grant to its lease, if it has one.
@@ -249,16 +268,28 @@ impl Leases {
 
     /// Returns the entries of a lease after this one, in order.
     pub fn keys(&self, number: u64, after: Option<Key>) -> impl Iterator<Item = Key> {
-        let own = self.bound.after(&(number, after)).map_while(move |((of, key), ())| (of == number).then_some(key));
+        let own = self
+            .bound
+            .after(&(number, after))
+            .map_while(move |((of, key), ())| (of == number).then_some(key));
         own.flatten()
     }
 
-    fn create(&mut self, id: LeaseId, number: u64, ttl_ms: u64, credential: Option<CredentialName>) {
+    fn create(
+        &mut self,
+        id: LeaseId,
+        number: u64,
+        ttl_ms: u64,
+        credential: Option<CredentialName>,
+    ) {
         if let Some(at) = self.ended.remove(&id) {
             self.ended_at.remove(&at);
         }
         self.ids.insert(&number, &id);
-        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() });
+        self.live.insert(
+            &id,
+            &Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() },
+        );
     }
 
     /// Removes a live lease, but not its entries.
@@ -294,7 +325,8 @@ impl Leases {
     pub fn unbind_ended(&mut self, key: &Key) -> Option<EndReason> {
         let bound = &mut self.bound;
         let mut ending = self.ending.0.iter();
-        let was_bound = ending.find(|(number, _)| bound.remove(&(*number, Some(key.clone()))).is_some());
+        let was_bound =
+            ending.find(|(number, _)| bound.remove(&(*number, Some(key.clone()))).is_some());
         was_bound.map(|(_, (_, reason))| reason)
     }
 }
@@ -321,7 +353,11 @@ impl Table {
         let lease = lease.cloned().unwrap_or_else(|| self.free_lease_id());
         if let Some(live) = self.leases.live.get(&lease) {
             let same = live.ttl_ms == ttl_ms && live.credential.as_ref() == credential;
-            return if same { Outcome::LeaseHeld { lease, ttl_ms } } else { Outcome::Refused(Refusal::LeaseTaken) };
+            return if same {
+                Outcome::LeaseHeld { lease, ttl_ms }
+            } else {
+                Outcome::Refused(Refusal::LeaseTaken)
+            };
         }
         let number = self.revision + 1;
         self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
@@ -332,8 +368,10 @@ impl Table {
     }
 
     fn free_lease_id(&self) -> LeaseId {
-        let mut ids = (self.revision + 1..).map(|number| number.to_string().parse().expect("digits make an id"));
-        ids.find(|id| !self.leases.live.contains_key(id)).expect("there are more numbers than leases")
+        let mut ids = (self.revision + 1..)
+            .map(|number| number.to_string().parse().expect("digits make an id"));
+        ids.find(|id| !self.leases.live.contains_key(id))
+            .expect("there are more numbers than leases")
     }
 
     pub(super) fn revoke_lease(
@@ -387,11 +425,18 @@ impl Table {
     }
 
     /// Removes a live lease, but not its entries.
-    fn remove_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) -> Vec<Change> {
+    fn remove_lease(
+        &mut self,
+        number: u64,
+        reason: &EndReason,
+        events: &mut Events,
+    ) -> Vec<Change> {
         let (lease, ended) = self.leases.end(number, self.revision + 1);
         self.charges.remove_lease(number, &lease, &ended.credential);
         events.leases.push(LeaseEvent::Ended { number });
-        Vec::from_iter((*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }))
+        Vec::from_iter(
+            (*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }),
+        )
     }
 
     /// Ends a live lease whose entries are released by later steps.
@@ -434,7 +479,11 @@ impl Table {
     }
 
     /// Returns a live lease if this caller may renew it.
-    pub fn renewable(&self, lease: &LeaseId, by: Option<&CredentialName>) -> Result<LeaseFacts, Refusal> {
+    pub fn renewable(
+        &self,
+        lease: &LeaseId,
+        by: Option<&CredentialName>,
+    ) -> Result<LeaseFacts, Refusal> {
         match self.leases.live.get(lease) {
             Some(live) if live.may_change(by) => Ok(self.leases.facts(&live)),
             Some(_) => Err(Refusal::LeaseForeign),
@@ -444,10 +493,19 @@ impl Table {
 
     /// Returns the answer to a keep-alive of a live lease that asks about these tokens.
     pub fn keep_alive_reply(&self, lease: &LeaseFacts, tokens: &[Token]) -> KeepAliveReply {
-        let holds =
-            |token: &Token| matches!(token, Token::Cp(token) if self.leases.tokens.get(token) == Some(lease.number));
+        let holds = |token: &Token| {
+            matches!(
+                token,
+                Token::Cp(token) if self.leases.tokens.get(token) == Some(lease.number)
+            )
+        };
         let ended = tokens.iter().copied().filter(|token| !holds(token)).collect();
-        KeepAliveReply { expires_in_ms: lease.ttl_ms, digest: lease.digest, ended, ..KeepAliveReply::default() }
+        KeepAliveReply {
+            expires_in_ms: lease.ttl_ms,
+            digest: lease.digest,
+            ended,
+            ..KeepAliveReply::default()
+        }
     }
 
     /// Returns the live lease with this number.

@@ -29,8 +29,8 @@ use groups::Groups;
 use leases::{Key, Leases, Release};
 use packed::PackedMap;
 use quorate_api::{
-    Action, Change, ChangeSet, Command, CredentialName, EndTime, Entry, Holder, LeaseId, Meta, Name, NodeId, Outcome,
-    Owner, Page, Revision, TTL_MS_MAX, Token, UnixMillis,
+    Action, Change, ChangeSet, Command, CredentialName, EndTime, Entry, Holder, LeaseId, Meta,
+    Name, NodeId, Outcome, Owner, Page, Revision, TTL_MS_MAX, Token, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -195,19 +195,25 @@ impl Table {
 
     fn carry_out(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         match step {
-            Step::Command(command) => return self.apply_all(None, slice::from_ref(command), events),
+            Step::Command(command) => {
+                return self.apply_all(None, slice::from_ref(command), events);
+            }
             Step::CommandOfNextVersion(_, command) => {
                 tracing::debug!("a step of the next version is applied");
                 return self.apply_all(None, slice::from_ref(command), events);
             }
             Step::Batch(commands) => return self.apply_all(None, commands, events),
-            Step::CommandBy { by, command } => return self.apply_all(Some(by), slice::from_ref(command), events),
+            Step::CommandBy { by, command } => {
+                return self.apply_all(Some(by), slice::from_ref(command), events);
+            }
             Step::BatchBy { by, commands } => return self.apply_all(Some(by), commands, events),
             Step::Revoke { lease, by } => {
                 let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, events);
                 return vec![CommandResult { outcome, revision: self.revision }];
             }
-            Step::Expire { leases } => leases.iter().for_each(|number| self.expire(*number, events)),
+            Step::Expire { leases } => {
+                leases.iter().for_each(|number| self.expire(*number, events))
+            }
             Step::Release { lease, entries_max } => self.release_some(*lease, *entries_max, events),
         }
         Vec::new()
@@ -219,7 +225,10 @@ impl Table {
         commands: &[Command],
         events: &mut Events,
     ) -> Vec<CommandResult> {
-        let apply = |command| CommandResult { outcome: self.apply_by(by, command, events), revision: self.revision };
+        let apply = |command| CommandResult {
+            outcome: self.apply_by(by, command, events),
+            revision: self.revision,
+        };
         commands.iter().map(apply).collect()
     }
 
@@ -237,12 +246,19 @@ impl Table {
             Action::CreateLease { lease, ttl_ms, credential } => {
                 self.create_lease(lease.as_ref(), *ttl_ms, credential.as_ref(), events)
             }
-            Action::RevokeLease { lease, by } => self.revoke_lease(lease, by.as_ref(), Release::Now, events),
+            Action::RevokeLease { lease, by } => {
+                self.revoke_lease(lease, by.as_ref(), Release::Now, events)
+            }
         }
     }
 
     /// Applies the command of a caller, who may bind entries only to leases of this credential.
-    fn apply_by(&mut self, by: Option<&CredentialName>, command: &Command, events: &mut Events) -> Outcome {
+    fn apply_by(
+        &mut self,
+        by: Option<&CredentialName>,
+        command: &Command,
+        events: &mut Events,
+    ) -> Outcome {
         if by.is_some()
             && let Some(lease) = command.action.lease_bound_to()
             && let Err(refusal) = self.renewable(lease, by)
@@ -273,7 +289,9 @@ impl Table {
             (None, None) => Err(NeverIssued),
             (Some(current), Some(Token::Cp(token))) if token == current => Ok(EndTime::Now),
             // Every revision up to now may have been the token of a grant.
-            (_, Some(Token::Cp(token))) if (1..=self.revision).contains(&token) => Ok(EndTime::Before),
+            (_, Some(Token::Cp(token))) if (1..=self.revision).contains(&token) => {
+                Ok(EndTime::Before)
+            }
             (_, Some(_)) => Err(NeverIssued),
         }
     }
@@ -292,13 +310,18 @@ impl Table {
             return Err("its revision is too large");
         }
         self.check_parts()?;
-        if self.leases().any(|lease| lease.ttl_ms > TTL_MS_MAX) { Err("a lease lives too long") } else { Ok(()) }
+        if self.leases().any(|lease| lease.ttl_ms > TTL_MS_MAX) {
+            Err("a lease lives too long")
+        } else {
+            Ok(())
+        }
     }
 
     fn check_parts(&self) -> Result<(), &'static str> {
         self.leases.check(self.revision)?;
         let names = self.names.iter().map(|(name, (_, grant))| (grant, Key::Name(name)));
-        let members = self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));
+        let members =
+            self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));
         let mut leased = 0;
         for (grant, key) in names.chain(members) {
             if grant.token == 0 || grant.token > grant.changed || grant.changed > self.revision {

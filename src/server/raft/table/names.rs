@@ -1,7 +1,8 @@
 //! Registering and unregistering names.
 
 use quorate_api::{
-    Change, Condition, EndReason, EndTime, Entry, Holder, Name, Outcome, Owner, Refusal, Revision, Token,
+    Change, Condition, EndReason, EndTime, Entry, Holder, Name, Outcome, Owner, Refusal, Revision,
+    Token,
 };
 
 use super::leases::Key;
@@ -57,10 +58,11 @@ impl Table {
             self.changed(vec![Change::Updated { entry: entry.clone(), previous }], events);
             return Outcome::Held { entry };
         }
-        let superseded = match self.others_refusal(name, held.as_ref().map(|(_, grant)| grant), condition) {
-            Ok(superseded) => superseded,
-            Err(refusal) => return Outcome::Refused(refusal),
-        };
+        let superseded =
+            match self.others_refusal(name, held.as_ref().map(|(_, grant)| grant), condition) {
+                Ok(superseded) => superseded,
+                Err(refusal) => return Outcome::Refused(refusal),
+            };
         let grant = Grant { superseded, ..new };
         let entry = grant.entry(Holder::Owner(name.clone(), owner.clone()));
         // The history keeps this list, so it has no spare capacity.
@@ -76,7 +78,8 @@ impl Table {
     fn own_refusal(&self, name: &Name, grant: &Grant, condition: &Condition) -> Option<Refusal> {
         match condition {
             Condition::Token(token) => {
-                let issued = [Some(grant.token), grant.superseded].map(|token| token.map(Token::Cp));
+                let issued =
+                    [Some(grant.token), grant.superseded].map(|token| token.map(Token::Cp));
                 let stale = || Refusal::TokenStale { current: self.name(name) };
                 (!issued.contains(&Some(*token))).then(stale)
             }
@@ -90,11 +93,22 @@ impl Table {
 
     /// Checks the condition of a registration by a new owner or lease. Returns the token of the
     /// grant that is handed over, if any.
-    fn others_refusal(&self, name: &Name, held: Option<&Grant>, condition: &Condition) -> Result<Option<u64>, Refusal> {
+    fn others_refusal(
+        &self,
+        name: &Name,
+        held: Option<&Grant>,
+        condition: &Condition,
+    ) -> Result<Option<u64>, Refusal> {
         match (condition, held) {
-            (Condition::Token(token), Some(grant)) if *token == Token::Cp(grant.token) => Ok(Some(grant.token)),
+            (Condition::Token(token), Some(grant)) if *token == Token::Cp(grant.token) => {
+                Ok(Some(grant.token))
+            }
             (Condition::Token(_), _) => Err(Refusal::TokenStale { current: self.name(name) }),
-            (Condition::Unchanged(revision), Some(grant)) if *revision == Revision::Cp(grant.changed) => Ok(None),
+            (Condition::Unchanged(revision), Some(grant))
+                if *revision == Revision::Cp(grant.changed) =>
+            {
+                Ok(None)
+            }
             (Condition::Unchanged(_), _) | (Condition::Present, None) => {
                 Err(Refusal::RevisionStale { current: self.name(name) })
             }
@@ -105,7 +119,12 @@ impl Table {
         }
     }
 
-    pub(super) fn unregister(&mut self, name: &Name, token: Option<Token>, events: &mut Events) -> Outcome {
+    pub(super) fn unregister(
+        &mut self,
+        name: &Name,
+        token: Option<Token>,
+        events: &mut Events,
+    ) -> Outcome {
         let current = self.held(name).map(|(_, grant)| grant.token);
         match self.end_time(current, token) {
             Ok(EndTime::Now) => {

@@ -107,7 +107,9 @@ impl<K, V> Default for PackedMap<K, V> {
     }
 }
 
-impl<K: PackedKey + fmt::Debug, V: Serialize + DeserializeOwned + fmt::Debug> fmt::Debug for PackedMap<K, V> {
+impl<K: PackedKey + fmt::Debug, V: Serialize + DeserializeOwned + fmt::Debug> fmt::Debug
+    for PackedMap<K, V>
+{
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
     }
@@ -121,7 +123,9 @@ impl<K: PackedKey + Serialize, V: Serialize + DeserializeOwned> Serialize for Pa
     }
 }
 
-impl<'de, K: PackedKey + Deserialize<'de>, V: Serialize + DeserializeOwned> Deserialize<'de> for PackedMap<K, V> {
+impl<'de, K: PackedKey + Deserialize<'de>, V: Serialize + DeserializeOwned> Deserialize<'de>
+    for PackedMap<K, V>
+{
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut map = PackedBuilder::default();
         EachEntry::new(|key: K, value| map.push(&key, &value)).deserialize(deserializer)?;

@@ -1,7 +1,8 @@
 //! Answers to queries.
 
 use quorate_api::{
-    Answer, Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, Refusal, Token, cut_page, lease,
+    Answer, Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, Refusal, Token,
+    cut_page, lease,
 };
 
 use super::leases::Key;
@@ -22,9 +23,12 @@ impl Table {
             }
             Query::Members { group, page, node } => {
                 let members = self.groups.members(group, page).map(|(member, grant)| {
-                    let wanted =
-                        node.is_none_or(|node| node == grant.node) && self.shows_member(group, &member, &grant);
-                    (member.clone(), wanted.then(|| grant.entry(Holder::Member(group.clone(), member))))
+                    let wanted = node.is_none_or(|node| node == grant.node)
+                        && self.shows_member(group, &member, &grant);
+                    (
+                        member.clone(),
+                        wanted.then(|| grant.entry(Holder::Member(group.clone(), member))),
+                    )
                 });
                 Answer::entries(members, page.limit)
             }
@@ -32,7 +36,9 @@ impl Table {
                 let all = Page::default();
                 let shown = |group: &Group| {
                     let members = self.groups.members(group, &all);
-                    members.filter(|(member, grant)| self.shows_member(group, member, grant)).count() as u64
+                    members
+                        .filter(|(member, grant)| self.shows_member(group, member, grant))
+                        .count() as u64
                 };
                 let groups = self.groups.sizes(page).map(|(group, size)| {
                     let count = if self.ending().is_empty() { size } else { shown(&group) };
@@ -55,8 +61,10 @@ impl Table {
             },
             Query::Leases { page, of } => {
                 // Leases of others are removed before the page is cut, or `next` could name one.
-                let infos = self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
-                let (leases, next) = cut_page(infos.map(|info| (info.lease.clone(), Some(info))), page.limit, |_| 0);
+                let infos =
+                    self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
+                let (leases, next) =
+                    cut_page(infos.map(|info| (info.lease.clone(), Some(info))), page.limit, |_| 0);
                 Answer::Leases { leases, next }
             }
         }

@@ -58,7 +58,10 @@ impl Rows {
                 Node::Branch(branch) => node = &branch.children[branch.child_of(key)],
                 Node::Block(block) => {
                     let (_, rest) = split(block, key);
-                    return RowIter(rest).next().filter(|(found, _)| *found == key).map(|(_, value)| value);
+                    return RowIter(rest)
+                        .next()
+                        .filter(|(found, _)| *found == key)
+                        .map(|(_, value)| value);
                 }
             }
         }
@@ -169,7 +172,9 @@ impl Node {
         }
         let head = head(key, value);
         let parts = [before, &head[..], key, value, after];
-        if parts.iter().map(|part| part.len()).sum::<usize>() <= BLOCK_LEN_MAX || before.len() + after.len() == 0 {
+        if parts.iter().map(|part| part.len()).sum::<usize>() <= BLOCK_LEN_MAX
+            || before.len() + after.len() == 0
+        {
             *block = join(&parts);
             return None;
         }
@@ -353,7 +358,9 @@ fn split<'a>(block: &'a [u8], key: &[u8]) -> (&'a [u8], &'a [u8]) {
 fn middle(block: &[u8]) -> usize {
     let mut rows = RowIter(block);
     let ends = iter::from_fn(|| rows.next().map(|_| block.len() - rows.0.len()));
-    ends.take_while(|end| *end < block.len()).min_by_key(|end| end.abs_diff(block.len() / 2)).expect("two rows")
+    ends.take_while(|end| *end < block.len())
+        .min_by_key(|end| end.abs_diff(block.len() / 2))
+        .expect("two rows")
 }
 
 #[cfg(test)]
@@ -373,11 +380,17 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn rows_are_found_listed_and_removed_as_in_a_map_of_the_standard_library(
-            writes in proptest::collection::vec((key(), proptest::option::weighted(0.7, 0..300_usize)), 0..600),
+            writes in proptest::collection::vec(
+                (key(), proptest::option::weighted(0.7, 0..300_usize)),
+                0..600,
+            ),
             from in key(),
         ) {
             let mut rows = Rows::default();
@@ -400,7 +413,9 @@ mod tests {
             prop_assert!(is_same(&rows, &map));
             for from in [Bound::Included(&from[..]), Bound::Excluded(&from[..])] {
                 let expected = map.range::<[u8], _>((from, Bound::Unbounded));
-                prop_assert!(rows.range(from).eq(expected.map(|(key, value)| (&key[..], &value[..]))));
+                prop_assert!(
+                    rows.range(from).eq(expected.map(|(key, value)| (&key[..], &value[..])))
+                );
             }
             let mut builder = RowsBuilder::default();
             prop_assert!(map.iter().all(|(key, value)| builder.push(key, value)));

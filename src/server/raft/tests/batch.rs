@@ -15,7 +15,8 @@ async fn a_thousand_large_commands_go_through_any_node_and_outlive_a_restart_of_
     for (through, prefix) in [(leader, "l"), (leader % 3 + 1, "f")] {
         // 1.0 MB of commands, as long as a request's body may be.
         let actions = (0..1000).map(|at| with_meta(&format!("{prefix}{at:04}"), 980)).collect();
-        let reply = cluster.nodes[&through].registry.batch(actions, &command_call(20_000)).await.unwrap();
+        let reply =
+            cluster.nodes[&through].registry.batch(actions, &command_call(20_000)).await.unwrap();
         assert_eq!(reply.value.len(), 1000);
         for (at, outcome) in reply.value.iter().enumerate() {
             let Outcome::Granted { entry, .. } = outcome else { panic!("{outcome:?}") };
@@ -26,7 +27,8 @@ async fn a_thousand_large_commands_go_through_any_node_and_outlive_a_restart_of_
     // All of them are refused, and each answer has a large entry.
     let again = (0..1000).map(|at| register(&format!("f{at:04}"), "other")).collect();
     let follower = leader % 3 + 1;
-    let reply = cluster.nodes[&follower].registry.batch(again, &command_call(20_000)).await.unwrap();
+    let reply =
+        cluster.nodes[&follower].registry.batch(again, &command_call(20_000)).await.unwrap();
     assert!(reply.value.iter().all(|o| matches!(o, Outcome::Refused(Refusal::NameTaken { .. }))));
     for id in 1..=3 {
         cluster.stop(id).await;
@@ -51,7 +53,9 @@ async fn a_batch_too_large_for_a_log_entry_is_refused_before_it_is_proposed() {
     let lease = vec![Action::CreateLease { lease: None, ttl_ms: 5_000, credential: None }];
     for (actions, why) in [(long, "too long"), (many, "more commands"), (lease, "of a lease")] {
         match node.registry.batch(actions, &command_call(5_000)).await {
-            Err(CommandFailure::NotApplied(FailureReason::Internal(line))) => assert!(line.contains(why), "{line}"),
+            Err(CommandFailure::NotApplied(FailureReason::Internal(line))) => {
+                assert!(line.contains(why), "{line}")
+            }
             other => panic!("{other:?}"),
         }
     }

@@ -56,7 +56,10 @@ async fn a_follower_that_was_away_too_long_takes_a_snapshot_and_keeps_it() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.restart(away).await;
-    assert_eq!(cluster.whereis(away, "n299", Consistency::Linearizable).await, Ok(Some("a".into())));
+    assert_eq!(
+        cluster.whereis(away, "n299", Consistency::Linearizable).await,
+        Ok(Some("a".into()))
+    );
     // openraft reports the snapshot a moment after its content can be read.
     let extent = || cluster.nodes[&away].log_extent();
     while !(extent().purged > Some(had) && extent().snapshot >= extent().purged) {

@@ -12,13 +12,14 @@ use data_encoding::HEXLOWER;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_api::{
-    Action, ApToken, Command, Condition, ConflictRecord, Contender, EndReason, EndTime, Entry, FailureReason,
-    HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Refusal, Revision, Role, Token, UnixMillis,
+    Action, ApToken, Command, Condition, ConflictRecord, Contender, EndReason, EndTime, Entry,
+    FailureReason, HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Refusal, Revision, Role,
+    Token, UnixMillis,
 };
 use test_support::golden::Golden;
 use test_support::{temporary, text, variants};
@@ -39,7 +40,8 @@ use crate::raft::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use crate::raft::step::Step;
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{
-    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta, StoredMembership, Vote,
+    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta,
+    StoredMembership, Vote,
 };
 use crate::registry::{CommandFailure, KeepAlive};
 use crate::tests::clusters::test_world;
@@ -58,11 +60,20 @@ fn register(name: &str, owner: &str, lease: Option<&str>) -> Action {
 }
 
 fn join(member: &str, lease: Option<&str>) -> Action {
-    Action::Join { group: text("workers"), member: text(member), meta: Meta::empty(), lease: lease.map(text) }
+    Action::Join {
+        group: text("workers"),
+        member: text(member),
+        meta: Meta::empty(),
+        lease: lease.map(text),
+    }
 }
 
 fn create_lease(lease: &str) -> Action {
-    Action::CreateLease { lease: Some(text(lease)), ttl_ms: 600_000, credential: Some(text("team")) }
+    Action::CreateLease {
+        lease: Some(text(lease)),
+        ttl_ms: 600_000,
+        credential: Some(text("team")),
+    }
 }
 
 fn proposal() -> Proposal {
@@ -83,7 +94,8 @@ fn membership() -> RaftMembership {
             },
         )
     };
-    RaftMembership::new(vec![[1].into(), [1, 2].into()], BTreeMap::from([1, 2, 3].map(member))).unwrap()
+    RaftMembership::new(vec![[1].into(), [1, 2].into()], BTreeMap::from([1, 2, 3].map(member)))
+        .unwrap()
 }
 
 /// Returns an entry of each kind, from index 0 on.
@@ -119,7 +131,9 @@ fn table() -> Table {
         register("unreleased", "e", Some("w2")),
     ];
     let mut table = Table::default();
-    for step in [Step::Batch(commands.map(command).to_vec()), Step::Revoke { lease: text("w2"), by: None }] {
+    for step in
+        [Step::Batch(commands.map(command).to_vec()), Step::Revoke { lease: text("w2"), by: None }]
+    {
         table.apply_step(&step, &mut Events::default());
     }
     assert!(table.revision() == 10 && !table.ending().is_empty());
@@ -132,7 +146,8 @@ fn snapshot_content() -> SnapshotContent {
 
 fn encode_snapshot(content: &SnapshotContent) -> Vec<u8> {
     let mut bytes = Vec::new();
-    snapshot_format::encode(content, &mut |piece| std::io::Write::write_all(&mut bytes, &piece)).unwrap();
+    snapshot_format::encode(content, &mut |piece| std::io::Write::write_all(&mut bytes, &piece))
+        .unwrap();
     bytes
 }
 
@@ -151,7 +166,8 @@ fn steps_have_their_golden_bytes() {
         Release => Step::Release { lease: 5, entries_max: 10_000 },
         CommandOfNextVersion => Step::CommandOfNextVersion(NextVersion, one()),
     });
-    let versions = steps.iter().map(|(_, step)| Proposal::encode(step).unwrap().version()).collect::<Vec<_>>();
+    let versions =
+        steps.iter().map(|(_, step)| Proposal::encode(step).unwrap().version()).collect::<Vec<_>>();
     assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, PROTOCOL_VERSION + 1]);
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
     golden.values(steps, |step| Proposal::encode(step).unwrap().bytes().to_vec(), decode);
@@ -160,7 +176,8 @@ fn steps_have_their_golden_bytes() {
         Register => register("billing", "a", Some("w1")),
         Unregister => Action::Unregister { name: text("billing"), token: Some(Token::Cp(6)) },
         Join => join("m", Some("w1")),
-        Leave => Action::Leave { group: text("workers"), member: text("m"), token: Some(Token::Cp(6)) },
+        Leave =>
+            Action::Leave { group: text("workers"), member: text("m"), token: Some(Token::Cp(6)) },
         CreateLease => create_lease("w1"),
         RevokeLease => Action::RevokeLease { lease: text("w1"), by: Some(text("team")) },
     });
@@ -194,15 +211,28 @@ fn messages_have_their_golden_bytes() {
 
 fn add_raft_requests(golden: &mut Golden) {
     let vote = Vote::new_committed(7, 2);
-    let candidacy =
-        |leadership_transfer| VoteRequest { vote: Vote::new(8, 3), last_log_id: Some(id(7, 300)), leadership_transfer };
+    let candidacy = |leadership_transfer| VoteRequest {
+        vote: Vote::new(8, 3),
+        last_log_id: Some(id(7, 300)),
+        leadership_transfer,
+    };
     let append = |prev_log_id, entries| {
-        RaftRequest::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: Some(id(6, 1)) })
+        RaftRequest::Append(AppendEntriesRequest {
+            vote,
+            prev_log_id,
+            entries,
+            leader_commit: Some(id(6, 1)),
+        })
     };
     let mut requests = variants!(RaftRequest {
         Append => append(None, log_entries()),
         Heartbeat => RaftRequest::Heartbeat(
-            AppendEntriesRequest { vote, prev_log_id: Some(id(7, 300)), entries: Vec::new(), leader_commit: Some(id(6, 1)) },
+            AppendEntriesRequest {
+                vote,
+                prev_log_id: Some(id(7, 300)),
+                entries: Vec::new(),
+                leader_commit: Some(id(6, 1)),
+            },
             LeaderReport { has_majority: true, stalls_ms: [(3, 900)].into() },
         ),
         Other => RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(Vote::new(1, 3), None))),
@@ -223,7 +253,9 @@ fn add_raft_requests(golden: &mut Golden) {
         RaftRequest::Other(small) => message::encode_small(small),
         RaftRequest::Piece(piece) => message::encode_piece(piece),
     };
-    golden.values(requests, encode, |bytes| message::decode_request(Bytes::copy_from_slice(bytes)).ok());
+    golden.values(requests, encode, |bytes| {
+        message::decode_request(Bytes::copy_from_slice(bytes)).ok()
+    });
 }
 
 fn add_raft_responses(golden: &mut Golden) {
@@ -236,22 +268,30 @@ fn add_raft_responses(golden: &mut Golden) {
         Snapshot => RaftResponse::Snapshot(SnapshotResponse::new(vote)),
         Refused => RaftResponse::Refused("why".to_owned()),
         Alive => RaftResponse::Alive { stall_ms: 900 },
-        WithRoom => RaftResponse::WithRoom(DiskRoom::Table(300), Box::new(RaftResponse::Alive { stall_ms: 900 })),
+        WithRoom => RaftResponse::WithRoom(
+            DiskRoom::Table(300),
+            Box::new(RaftResponse::Alive { stall_ms: 900 }),
+        ),
     });
     golden.parts(variants!(DiskRoom {
         Full => DiskRoom::Full,
         Deletes => DiskRoom::Deletes,
         Table => DiskRoom::Table(300),
     }));
-    let behind = TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
+    let behind =
+        TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
     let changed = TransferLeaderError::VoteChanged { expected: vote, actual: later };
     responses.extend([
         ("entries that do not follow", RaftResponse::Append(AppendEntriesResponse::Conflict)),
-        ("entries of a former leader", RaftResponse::Append(AppendEntriesResponse::HigherVote(later))),
+        (
+            "entries of a former leader",
+            RaftResponse::Append(AppendEntriesResponse::HigherVote(later)),
+        ),
         ("a transfer by a former leader", RaftResponse::Transfer(Err(changed))),
         ("a transfer to a node that is behind", RaftResponse::Transfer(Err(behind))),
     ]);
-    golden.values(responses, message::encode_response, |bytes| message::decode_response(bytes).ok());
+    golden
+        .values(responses, message::encode_response, |bytes| message::decode_response(bytes).ok());
 }
 
 fn add_forwarded_calls(golden: &mut Golden) {
@@ -274,7 +314,8 @@ fn add_forwarded_calls(golden: &mut Golden) {
     };
     golden.values(requests, encode, forward::decode_requests);
 
-    let contender = |owner, token, node| Contender { owner: text(owner), token: Token::Cp(token), node };
+    let contender =
+        |owner, token, node| Contender { owner: text(owner), token: Token::Cp(token), node };
     let lost = ConflictRecord {
         id: text("5-6"),
         name: text("taken"),
@@ -290,12 +331,16 @@ fn add_forwarded_calls(golden: &mut Golden) {
         unconfirmed: vec![Token::Cp(3)],
         lost: vec![lost],
     };
-    let applied = table().apply_step(&Step::Command(command(create_lease("w3"))), &mut Events::default());
+    let applied =
+        table().apply_step(&Step::Command(command(create_lease("w3"))), &mut Events::default());
     let mut replies = variants!(ForwardReply {
         Applied => ForwardReply::Applied(applied),
         Index => ForwardReply::Index(300),
         LeadDecided => ForwardReply::LeadDecided(Ok(MembershipOutcome::Leads { node: 3 })),
-        KeptAlive => ForwardReply::KeptAlive { leases: vec![Ok(renewed), Err(Refusal::LeaseExpired)], revision: 8 },
+        KeptAlive => ForwardReply::KeptAlive {
+            leases: vec![Ok(renewed), Err(Refusal::LeaseExpired)],
+            revision: 8,
+        },
         Lease => ForwardReply::Lease { index: 300, left_ms: Some(4_000) },
     });
     replies.push(("a refused transfer", ForwardReply::LeadDecided(Err(ChangeRefusal::UnderWay))));
@@ -304,8 +349,13 @@ fn add_forwarded_calls(golden: &mut Golden) {
         Unknown => CommandFailure::Unknown(FailureReason::Timeout),
     });
     let replies = replies.into_iter().map(|(label, reply)| (label, vec![Ok(reply)]));
-    let results = replies.chain(failures.into_iter().map(|(label, failure)| (label, vec![Err(failure)])));
-    golden.values(results, |results| forward::encode_results(results).to_vec(), forward::decode_results);
+    let results =
+        replies.chain(failures.into_iter().map(|(label, failure)| (label, vec![Err(failure)])));
+    golden.values(
+        results,
+        |results| forward::encode_results(results).to_vec(),
+        forward::decode_results,
+    );
 }
 
 fn add_outcomes(golden: &mut Golden) {
@@ -381,14 +431,19 @@ fn add_membership_results(golden: &mut Golden) {
         UnderWay => ChangeRefusal::UnderWay,
     });
     golden.parts(refusals);
-    golden.parts(variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }));
+    golden.parts(
+        variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }),
+    );
 }
 
 #[test]
 fn snapshots_and_backups_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", SNAPSHOT_VERSION);
-    let contents = [("an empty table", SnapshotContent::default()), ("a table", snapshot_content())];
-    golden.values(contents, encode_snapshot, |bytes| snapshot_format::decode(std::iter::once(Ok(bytes))).ok());
+    let contents =
+        [("an empty table", SnapshotContent::default()), ("a table", snapshot_content())];
+    golden.values(contents, encode_snapshot, |bytes| {
+        snapshot_format::decode(std::iter::once(Ok(bytes))).ok()
+    });
     let reasons = variants!(EndReason {
         Given => EndReason::Given,
         LeaseExpired => EndReason::LeaseExpired,
@@ -402,7 +457,10 @@ fn snapshots_and_backups_have_their_golden_bytes() {
     let draft = BackupDraft::new("0.1.0", "blue", table(), 7, UnixMillis(9)).unwrap();
     draft.write(&mut |piece| std::io::Write::write_all(&mut written, &piece)).unwrap();
     let (head, read) = backup::read(&golden.check_file("backup", &written)).unwrap();
-    assert_eq!((&*head.release, &*head.cluster, head.term, head.taken_at), ("0.1.0", "blue", 7, UnixMillis(9)));
+    assert_eq!(
+        (&*head.release, &*head.cluster, head.term, head.taken_at),
+        ("0.1.0", "blue", 7, UnixMillis(9))
+    );
     assert_eq!((head.revision, read), (10, table()));
 }
 
@@ -418,7 +476,10 @@ async fn a_data_directory_has_its_golden_bytes() {
     let vote = Vote::new_committed(8, 2);
     let mut entries = log_entries();
     // Longer than a value in sled, and so in two pieces.
-    entries.push(LogEntry::new(id(7, 3), EntryPayload::Normal(Proposal::from_bytes(vec![7; 70_000].into()))));
+    entries.push(LogEntry::new(
+        id(7, 3),
+        EntryPayload::Normal(Proposal::from_bytes(vec![7; 70_000].into())),
+    ));
     let in_journal = LogEntry::new(id(8, 4), EntryPayload::Normal(proposal()));
 
     owner.claim(&SystemDisk, written).unwrap();
@@ -429,20 +490,25 @@ async fn a_data_directory_has_its_golden_bytes() {
     log.purge(id(7, 0)).await.unwrap();
     close((log, closed));
     replace_journal(&written.join("raft"), &in_journal);
-    let snapshots = SnapshotStore::open(&test_world(), &written.join("snap"), false, Box::new(Fdatasync)).unwrap();
+    let snapshots =
+        SnapshotStore::open(&test_world(), &written.join("snap"), false, Box::new(Fdatasync))
+            .unwrap();
     snapshots.build(&snapshot_meta(), &snapshot_content()).unwrap();
     drop(snapshots);
 
     for database in ["raft", "snap"] {
-        let [from, mut to] = [written, copy]
-            .map(|data| SledDatabase::open(&SystemDisk, &data.join(database), Box::new(Fdatasync)).unwrap());
+        let [from, mut to] = [written, copy].map(|data| {
+            SledDatabase::open(&SystemDisk, &data.join(database), Box::new(Fdatasync)).unwrap()
+        });
         for (key, value) in from.scan(&[]).map(Result::unwrap) {
-            to.insert(&key, golden.bytes(&format!("{database} {}", key_text(&key)), &value)).unwrap();
+            to.insert(&key, golden.bytes(&format!("{database} {}", key_text(&key)), &value))
+                .unwrap();
         }
         to.commit().unwrap();
     }
     for file in ["cp.owner", "raft/log-end", "raft/journal"] {
-        fs::write(copy.join(file), golden.bytes(file, &fs::read(written.join(file)).unwrap())).unwrap();
+        fs::write(copy.join(file), golden.bytes(file, &fs::read(written.join(file)).unwrap()))
+            .unwrap();
     }
     golden.check();
 
@@ -452,10 +518,14 @@ async fn a_data_directory_has_its_golden_bytes() {
     assert_eq!(note, Some(LogEnd { last: Some(id(7, 3)), vote: Some(vote) }));
     let (mut log, closed) = open_with(&copy.join("raft"), true, Fdatasync).unwrap();
     assert_eq!(all(&mut log).await, [&entries[1..], &[in_journal]].concat());
-    assert_eq!((log.read_vote().await.unwrap(), log.read_committed().await.unwrap()), (Some(vote), Some(id(7, 2))));
+    assert_eq!(
+        (log.read_vote().await.unwrap(), log.read_committed().await.unwrap()),
+        (Some(vote), Some(id(7, 2)))
+    );
     assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(id(7, 0)));
     close((log, closed));
-    let snapshots = SnapshotStore::open(&test_world(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
+    let snapshots =
+        SnapshotStore::open(&test_world(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = snapshots.current().unwrap();
     assert_eq!(snapshots.install(&found.meta, &found.snapshot).unwrap(), snapshot_content());
     assert_eq!(found.meta, snapshot_meta());
@@ -475,6 +545,7 @@ fn replace_journal(log: &Path, entry: &LogEntry) {
 
 /// Returns a key of sled as a label: its letters, and then its numbers in hexadecimal.
 fn key_text(key: &[u8]) -> String {
-    let (letters, numbers) = key.split_at(key.iter().take_while(|byte| byte.is_ascii_graphic()).count());
+    let (letters, numbers) =
+        key.split_at(key.iter().take_while(|byte| byte.is_ascii_graphic()).count());
     String::from_utf8_lossy(letters).into_owned() + &HEXLOWER.encode(numbers)
 }

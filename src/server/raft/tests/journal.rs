@@ -81,10 +81,16 @@ impl Barrier for Crashing {
             self.keep("a kill", [&written[0], &written[1]]);
             if *db != written[0] {
                 self.keep("a power cut that takes all", [db, journal]);
-                self.keep("a power cut that tears sled's file", [&half_written(db, &written[0]), journal]);
+                self.keep(
+                    "a power cut that tears sled's file",
+                    [&half_written(db, &written[0]), journal],
+                );
             }
             if *journal != written[1] {
-                self.keep("a power cut that tears the journal", [db, &half_written(journal, &written[1])]);
+                self.keep(
+                    "a power cut that tears the journal",
+                    [db, &half_written(journal, &written[1])],
+                );
             }
         }
         Fdatasync.sync(file)?;
@@ -124,9 +130,12 @@ fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
 /// acknowledged entries, and no truncated entries after those that replaced them.
 fn is_between(before: &Content, found: &Content, after: &Content) -> bool {
     let begins = |whole: &[LogId]| whole.starts_with(&found.entries);
-    let common = before.entries.iter().zip(&after.entries).take_while(|(one, other)| one == other).count();
+    let common =
+        before.entries.iter().zip(&after.entries).take_while(|(one, other)| one == other).count();
     let votes = [before.vote, after.vote];
-    votes.contains(&found.vote) && found.entries.len() >= common && (begins(&before.entries) || begins(&after.entries))
+    votes.contains(&found.vote)
+        && found.entries.len() >= common
+        && (begins(&before.entries) || begins(&after.entries))
 }
 
 /// Counts the syncs of sled's file.
@@ -146,7 +155,9 @@ impl Barrier for CountingSled {
 async fn entries_of_a_busy_log_reach_sled_within_seconds() {
     let data = directory();
     let synced = Arc::<AtomicU64>::default();
-    let mut store = open_with(data.path(), false, CountingSled(data.path().to_owned(), synced.clone())).unwrap();
+    let mut store =
+        open_with(data.path(), false, CountingSled(data.path().to_owned(), synced.clone()))
+            .unwrap();
     let before = synced.load(Ordering::SeqCst);
     let began = Instant::now();
     for index in 0.. {
@@ -199,10 +210,14 @@ async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
     let crashes = std::mem::take(&mut crashes.lock().unwrap().found);
     assert!(crashes.len() > 2 * 12, "{} crashes", crashes.len());
     for Crashed { what, directory, before, after } in crashes {
-        let mut again = open_with(directory.path(), true, Fdatasync).unwrap_or_else(|e| panic!("after {what}: {e}"));
+        let mut again = open_with(directory.path(), true, Fdatasync)
+            .unwrap_or_else(|e| panic!("after {what}: {e}"));
         let entries = all(&mut again.0).await.iter().map(|entry| entry.log_id).collect();
         let found = Content { vote: again.0.read_vote().await.unwrap(), entries };
-        assert!(is_between(&before, &found, &after), "after {what}: {found:?}\nfrom {before:?}\nto {after:?}");
+        assert!(
+            is_between(&before, &found, &after),
+            "after {what}: {found:?}\nfrom {before:?}\nto {after:?}"
+        );
     }
 }
 
@@ -297,8 +312,11 @@ async fn a_damaged_or_missing_journal_is_refused_with_one_line_and_left_as_it_is
 /// Without the generation a start cannot tell which entries only the journal has.
 #[tokio::test]
 async fn a_log_of_another_format_or_without_its_journals_generation_is_refused() {
-    let other_format: fn(&SledDatabase) -> io::Result<()> = |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
-    for (change, why) in [(other_format, "another format"), (|disk| disk.remove(JOURNAL), "beginning")] {
+    let other_format: fn(&SledDatabase) -> io::Result<()> =
+        |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
+    for (change, why) in
+        [(other_format, "another format"), (|disk| disk.remove(JOURNAL), "beginning")]
+    {
         let data = directory();
         close(open(data.path()).unwrap());
         let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();

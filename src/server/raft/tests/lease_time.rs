@@ -94,7 +94,8 @@ impl World {
                 LeaseEvent::Ended { number } => {
                     let client = self.clients.remove(number).expect("it lived");
                     if self.now_ms < client.acknowledged_ms + TTL_MS {
-                        self.violations.push(format!("lease {number} ended at {}: {client:?}", self.now_ms));
+                        self.violations
+                            .push(format!("lease {number} ended at {}: {client:?}", self.now_ms));
                     }
                 }
             }
@@ -121,7 +122,8 @@ impl World {
         for (number, client) in &self.clients {
             let since = client.arrived_ms.max(self.led_since_ms);
             if self.now_ms > since + TTL_MS + 1_000 {
-                self.violations.push(format!("lease {number} lives at {}: {client:?}", self.now_ms));
+                self.violations
+                    .push(format!("lease {number} lives at {}: {client:?}", self.now_ms));
             }
         }
     }
@@ -172,7 +174,8 @@ impl World {
             first(self);
         }
         if self.flaws.old_timers
-            && let Some(old) = leadership_to_go_on_with.and_then(|leadership| self.old.remove(&leadership))
+            && let Some(old) =
+                leadership_to_go_on_with.and_then(|leadership| self.old.remove(&leadership))
         {
             self.timers = old;
         }
@@ -317,7 +320,10 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     let mut table = Table::default();
     for _ in 0..30_000 {
         let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
-        table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut Events::default());
+        table.apply_step(
+            &Step::Command(Command { action, node: 1, at: UnixMillis(0) }),
+            &mut Events::default(),
+        );
     }
     let began = Instant::now();
     let mut timers = LeaseTimers::begin(1, table.leases(), began);

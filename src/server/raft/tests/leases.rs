@@ -22,7 +22,8 @@ async fn a_revoke_of_a_lease_with_very_many_entries_is_answered_after_the_last_o
             meta: "{}".parse().unwrap(),
             lease: Some(id("l")),
         };
-        let reply = registry.batch((0..1_000).map(join).collect(), &command_call(20_000)).await.unwrap();
+        let reply =
+            registry.batch((0..1_000).map(join).collect(), &command_call(20_000)).await.unwrap();
         let Revision::Cp(revision) = reply.revision else { panic!("of another mode") };
         before = revision;
     }

@@ -30,7 +30,8 @@ async fn calls_that_wait_for_a_leader_cost_next_to_nothing() {
     const fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
-    const TIMING: Timing = Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(2_000) };
+    const TIMING: Timing =
+        Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(2_000) };
     let cluster = Cluster::start_tuned(3, |config| config.timing = TIMING).await;
     let follower = cluster.leader().await % 3 + 1;
     cluster.cut(&[follower]);
@@ -73,16 +74,26 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     let lease = |at: usize| format!("l{at}").parse::<LeaseId>().unwrap();
     let make = |at| async move {
         let lease = Some(lease(at));
-        let action = Action::CreateLease { lease: lease.clone(), ttl_ms: TTL.as_millis() as u64, credential: None };
+        let action = Action::CreateLease {
+            lease: lease.clone(),
+            ttl_ms: TTL.as_millis() as u64,
+            credential: None,
+        };
         registry.execute(action, &command_call(20_000)).await.unwrap();
-        let Action::Register { name, owner, meta, condition, .. } = register(&format!("n{at}"), "a") else { panic!() };
+        let Action::Register { name, owner, meta, condition, .. } =
+            register(&format!("n{at}"), "a")
+        else {
+            panic!()
+        };
         let action = Action::Register { name, owner, meta, lease, condition };
         registry.execute(action, &command_call(20_000)).await.unwrap();
     };
     run_all((0..COUNT).map(make), 256).await;
     let keep = |first| async move {
         let leases = (first..first + 1_000).map(lease).collect();
-        let kept = registry.keep_alive(KeepAlive { leases, ..KeepAlive::default() }, &command_call(20_000)).await;
+        let kept = registry
+            .keep_alive(KeepAlive { leases, ..KeepAlive::default() }, &command_call(20_000))
+            .await;
         assert!(kept.unwrap().value.iter().all(|kept| kept.is_ok()), "ended early");
     };
     run_all((0..COUNT).step_by(1_000).map(keep), COUNT).await;
@@ -109,7 +120,8 @@ async fn write(registry: Arc<RaftRegistry>, writer: u64, per_second: u32, writte
     let mut ticks = interval(Duration::from_secs(BATCH_LEN) / per_second);
     for batch in 0.. {
         ticks.tick().await;
-        let names = (0..BATCH_LEN).map(|at| register(&format!("w{writer}-{batch}-{at}"), "a")).collect();
+        let names =
+            (0..BATCH_LEN).map(|at| register(&format!("w{writer}-{batch}-{at}"), "a")).collect();
         registry.batch(names, &command_call(20_000)).await.unwrap();
         written.fetch_add(BATCH_LEN, Ordering::Relaxed);
     }
@@ -136,15 +148,23 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
 
     let written = Arc::<AtomicU64>::default();
     let mut writers = JoinSet::new();
-    (0..4).for_each(|writer| drop(writers.spawn(write(registry.clone(), writer, 125 * SCALE as u32, written.clone()))));
+    (0..4).for_each(|writer| {
+        drop(writers.spawn(write(registry.clone(), writer, 125 * SCALE as u32, written.clone())))
+    });
     tokio::time::sleep(Duration::from_secs(15)).await;
-    assert!(cluster.nodes[&leader].log_extent().purged.is_some(), "the newcomer will need a snapshot");
+    assert!(
+        cluster.nodes[&leader].log_extent().purged.is_some(),
+        "the newcomer will need a snapshot"
+    );
     let began = Instant::now();
     let before = written.load(Ordering::Relaxed);
     let peer = cluster.newcomer(4).await;
     change_members(&cluster, leader, addition(4, &peer)).await.unwrap().unwrap();
     // Refused until the new node has nearly all entries.
-    while !matches!(change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await, Ok(Ok(_))) {
+    while !matches!(
+        change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await,
+        Ok(Ok(_))
+    ) {
         assert!(began.elapsed() < 10 * TIMEOUT, "the newcomer never catches up");
     }
     let took = began.elapsed();
@@ -174,7 +194,10 @@ async fn pause_of_writes(cluster: &Cluster, through: NodeId, to: NodeId) -> Dura
         longest
     });
     tokio::time::sleep(Duration::from_millis(500)).await;
-    change_members(cluster, through, MembershipChange::Lead { node: Some(to) }).await.unwrap().unwrap();
+    change_members(cluster, through, MembershipChange::Lead { node: Some(to) })
+        .await
+        .unwrap()
+        .unwrap();
     writing.await.unwrap()
 }
 

@@ -21,7 +21,10 @@ use crate::world::system_disk::SystemDisk;
 /// Returns an entry of `len` bytes, which takes several values in sled if it is long.
 fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
     let bytes = (0..len).map(|at| (at / 11 + index as usize) as u8).collect::<Vec<_>>();
-    LogEntry::new(LogId::new_term_index(term, index), EntryPayload::Normal(Proposal::from_bytes(bytes.into())))
+    LogEntry::new(
+        LogId::new_term_index(term, index),
+        EntryPayload::Normal(Proposal::from_bytes(bytes.into())),
+    )
 }
 
 const LONG: usize = 1_100_000;
@@ -30,7 +33,10 @@ const LONG: usize = 1_100_000;
 async fn long_entries_among_short_ones_outlive_a_kill_a_truncation_and_a_purge() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
-    let all_of = |term| (0..30).map(move |at| if at % 3 == 0 { long_entry(term, at, LONG) } else { entry(term, at) });
+    let all_of = |term| {
+        (0..30)
+            .map(move |at| if at % 3 == 0 { long_entry(term, at, LONG) } else { entry(term, at) })
+    };
     store.blocking_append(all_of(1)).await.unwrap();
     let (_guard, killed) = as_killed(data.path());
     let mut again = open_with(&killed, true, Fdatasync).unwrap();
@@ -42,7 +48,11 @@ async fn long_entries_among_short_ones_outlive_a_kill_a_truncation_and_a_purge()
     store.truncate_after(Some(LogId::new_term_index(1, 23))).await.unwrap();
     store.blocking_append([long_entry(2, 24, 200_000), entry(2, 25)]).await.unwrap();
     store.purge(LogId::new_term_index(1, 15)).await.unwrap();
-    let kept = all_of(1).skip(16).take(8).chain([long_entry(2, 24, 200_000), entry(2, 25)]).collect::<Vec<_>>();
+    let kept = all_of(1)
+        .skip(16)
+        .take(8)
+        .chain([long_entry(2, 24, 200_000), entry(2, 25)])
+        .collect::<Vec<_>>();
     assert_eq!(all(&mut store).await, kept);
     tokio::time::sleep(Duration::from_millis(300)).await;
     let (_guard, killed) = as_killed(data.path());
@@ -136,7 +146,8 @@ async fn tear(file: &str, len: usize) {
         bytes.resize(bytes.len().max(whole.len()), 0);
         bytes[..cut].copy_from_slice(&whole[..cut]);
         fs::write(copy.join(file), bytes).unwrap();
-        let mut again = open_with(&copy, true, Fdatasync).unwrap_or_else(|e| panic!("cut at {cut} of {end}: {e}"));
+        let mut again = open_with(&copy, true, Fdatasync)
+            .unwrap_or_else(|e| panic!("cut at {cut} of {end}: {e}"));
         let found = all(&mut again.0).await;
         assert_eq!(found[..10], entries(1, 0..10));
         match &found[10..] {
@@ -168,7 +179,8 @@ async fn any_missing_piece_is_reported_as_damage() {
     for piece in 0..5 {
         let (_guard, copy) = as_killed(data.path());
         let mut disk = SledDatabase::open(&SystemDisk, &copy, Box::new(Fdatasync)).unwrap();
-        if piece == 0 { disk.remove(&chunk_key(1)) } else { disk.remove(&piece_key(1, piece)) }.unwrap();
+        if piece == 0 { disk.remove(&chunk_key(1)) } else { disk.remove(&piece_key(1, piece)) }
+            .unwrap();
         disk.commit().unwrap();
         drop(disk);
         let line = refusal(open_with(&copy, true, Fdatasync));
@@ -219,7 +231,8 @@ async fn a_start_keeps_no_more_of_the_journal_in_memory_than_the_cache_allows() 
     let (_guard, killed) = as_killed(data.path());
 
     let limits = LogLimits { cache_bytes: 64 * 1024, ..LogLimits::default() };
-    let (mut again, _closed) = LogStore::open(&test_world(), &killed, true, Box::new(Fdatasync), limits).unwrap();
+    let (mut again, _closed) =
+        LogStore::open(&test_world(), &killed, true, Box::new(Fdatasync), limits).unwrap();
     assert!(again.cached_bytes() <= limits.cache_bytes, "{}", again.cached_bytes());
     assert_eq!(all(&mut again).await, expected);
 }

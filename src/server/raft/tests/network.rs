@@ -32,7 +32,11 @@ async fn client(links: Links, peer: &Links, purpose: Purpose) -> PeerClient {
 
 /// Answers each request on the next connection of this purpose, up to `count`, and then closes the
 /// connection.
-async fn answer(accepted: &mut tokio::sync::mpsc::Receiver<Link>, count: usize, answer: RaftResponse) {
+async fn answer(
+    accepted: &mut tokio::sync::mpsc::Receiver<Link>,
+    count: usize,
+    answer: RaftResponse,
+) {
     let mut link = accepted.recv().await.unwrap();
     for _ in 0..count {
         if link.reader.recv().await.is_err() {
@@ -73,14 +77,22 @@ async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
     one.faults().set([((2, Direction::Incoming), late)]);
     let mut accepted = two.accept(Purpose::Heartbeat);
     tokio::spawn(async move {
-        answer(&mut accepted, usize::MAX, RaftResponse::Append(AppendEntriesResponse::Success)).await
+        answer(&mut accepted, usize::MAX, RaftResponse::Append(AppendEntriesResponse::Success))
+            .await
     });
     let mut client = client(one, &two, Purpose::Heartbeat).await;
     for _ in 0..20 {
         let vote = Vote::new_committed(1, 1);
-        let beat = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        let beat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
         // openraft also drops the whole call.
-        let answered = tokio::time::timeout(HEARTBEAT, client.append_entries(beat, RPCOption::new(HEARTBEAT))).await;
+        let answered =
+            tokio::time::timeout(HEARTBEAT, client.append_entries(beat, RPCOption::new(HEARTBEAT)))
+                .await;
         if matches!(answered, Ok(Ok(AppendEntriesResponse::Success))) {
             return;
         }
@@ -98,12 +110,15 @@ async fn the_commits_of_a_steady_writer_travel_with_the_next_entry_and_the_last_
         entries,
         leader_commit: Some(id(committed)),
     };
-    let write = move |index| [request(index - 1, vec![LogEntry::new_blank(id(index))]), request(index, Vec::new())];
+    let write = move |index| {
+        [request(index - 1, vec![LogEntry::new_blank(id(index))]), request(index, Vec::new())]
+    };
     let taken = Arc::new(AtomicUsize::new(0));
     let counter = taken.clone();
-    let requests = stream::iter((1..=WRITES).flat_map(write)).chain(stream::pending()).inspect(move |_| {
-        counter.fetch_add(1, Ordering::Relaxed);
-    });
+    let requests =
+        stream::iter((1..=WRITES).flat_map(write)).chain(stream::pending()).inspect(move |_| {
+            counter.fetch_add(1, Ordering::Relaxed);
+        });
 
     let one = links(1).await;
     let two = links(2).await;
@@ -121,17 +136,26 @@ async fn the_commits_of_a_steady_writer_travel_with_the_next_entry_and_the_last_
             committed = append.leader_commit.unwrap().index();
             // Otherwise openraft would take this answer for one to a later request.
             let number = 2 * committed as usize + append.entries.len();
-            assert_eq!(number, taken.load(Ordering::Relaxed), "the last request taken is the one sent");
+            assert_eq!(
+                number,
+                taken.load(Ordering::Relaxed),
+                "the last request taken is the one sent"
+            );
             commits_alone += u64::from(append.entries.is_empty());
             entries.extend(append.entries.iter().map(|entry| entry.log_id.index()));
-            let success = message::encode_response(&RaftResponse::Append(AppendEntriesResponse::Success));
+            let success =
+                message::encode_response(&RaftResponse::Append(AppendEntriesResponse::Success));
             link.writer.send(&success).await.unwrap();
         }
         (entries, commits_alone)
     };
     let (entries, commits_alone) = tokio::select! {
-        received = tokio::time::timeout(SOON, follower) => received.expect("the last commit arrives"),
-        answers = answers.collect::<Vec<_>>() => panic!("replication ended with {:?}", answers.last()),
+        received = tokio::time::timeout(SOON, follower) => {
+            received.expect("the last commit arrives")
+        }
+        answers = answers.collect::<Vec<_>>() => {
+            panic!("replication ended with {:?}", answers.last())
+        }
     };
     assert_eq!(entries, (1..=WRITES).collect::<Vec<_>>());
     assert!(commits_alone < WRITES / 4, "{commits_alone} commits were sent alone");

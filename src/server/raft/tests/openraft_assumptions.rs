@@ -8,8 +8,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RPCError, RaftError, ReplicationClosed, StreamingError};
 use openraft::network::{NetSnapshot, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{Config, LinearizerOption, OptionalSend};
@@ -30,7 +30,9 @@ use crate::raft::propose::note;
 use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use crate::raft::state_machine::{Raft, StateMachine};
 use crate::raft::step::Step;
-use crate::raft::types::{ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote};
+use crate::raft::types::{
+    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
+};
 use crate::tests::clusters::test_world;
 
 async fn node(data: &TempDir) -> (Raft, LogStore) {
@@ -38,33 +40,55 @@ async fn node(data: &TempDir) -> (Raft, LogStore) {
 }
 
 async fn network() -> NetworkFactory {
-    let identity = NodeIdentity { cluster: "test".into(), node: 1, run: 1, policy: "oldest".into() };
-    let links = Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await;
+    let identity =
+        NodeIdentity { cluster: "test".into(), node: 1, run: 1, policy: "oldest".into() };
+    let links = Links::bind(
+        test_world().network,
+        identity,
+        "127.0.0.1:0".parse().unwrap(),
+        FaultTable::new(1),
+    )
+    .await;
     let contacts = Arc::new(Contacts::default());
     NetworkFactory::new(links.unwrap(), contacts, std::time::Duration::from_millis(300))
 }
 
 async fn node_over<N>(network: N, data: &TempDir) -> (Raft, LogStore)
 where
-    N: RaftNetworkFactory<TypeConfig, Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>>,
+    N: RaftNetworkFactory<
+            TypeConfig,
+            Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>,
+        >,
 {
     let log = log(data);
     (node_with(network, log.clone(), log.clone(), data).await, log)
 }
 
 fn log(data: &TempDir) -> LogStore {
-    LogStore::open(&test_world(), &data.path().join("raft"), false, Box::new(Fdatasync), LogLimits::default())
-        .unwrap()
-        .0
+    LogStore::open(
+        &test_world(),
+        &data.path().join("raft"),
+        false,
+        Box::new(Fdatasync),
+        LogLimits::default(),
+    )
+    .unwrap()
+    .0
 }
 
 async fn node_with<N, S>(network: N, store: S, log: LogStore, data: &TempDir) -> Raft
 where
-    N: RaftNetworkFactory<TypeConfig, Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>>,
+    N: RaftNetworkFactory<
+            TypeConfig,
+            Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>,
+        >,
     S: RaftLogStorage<TypeConfig>,
 {
-    let snapshots = SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
-    let (machine, _) = StateMachine::new(snapshots, Some(log.durable()), Feed::new(1, 100), Arc::default());
+    let snapshots =
+        SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync))
+            .unwrap();
+    let (machine, _) =
+        StateMachine::new(snapshots, Some(log.durable()), Feed::new(1, 100), Arc::default());
     let config = Config { enable_elect: false, ..Config::default() };
     Raft::new(1, Arc::new(config), network, store, machine).await.unwrap()
 }
@@ -81,7 +105,9 @@ async fn a_note_of_an_earlier_leadership_is_not_appended_under_a_later_one() {
         raft.trigger().elect(false).await.unwrap();
         let led = raft.wait(Some(std::time::Duration::from_secs(20)));
         let leads = |metrics: &openraft::RaftMetrics<_>| {
-            metrics.current_leader == Some(1) && metrics.current_term > former && metrics.last_applied.is_some()
+            metrics.current_leader == Some(1)
+                && metrics.current_term > former
+                && metrics.last_applied.is_some()
         };
         led.metrics(leads, "it leads anew").await.unwrap().current_term
     };
@@ -91,7 +117,8 @@ async fn a_note_of_an_earlier_leadership_is_not_appended_under_a_later_one() {
     // Another node leads in between.
     let last = log.get_log_state().await.unwrap().last_log_id;
     let vote = Vote::new_committed(first + 1, 2);
-    let request = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
+    let request =
+        AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
     assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
     assert_eq!(note(&raft, first, &expiry).await, Err(NOT_LEADER));
     let second = lead_after(first).await;
@@ -121,13 +148,16 @@ async fn a_command_redirected_to_the_leader_has_not_been_appended() {
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, None);
 
     // A leader appears: node 2 of three.
-    let members = (1..=3).map(|id| (id, ClusterMember::new(format!("127.0.0.1:{id}")))).collect::<BTreeMap<_, _>>();
+    let members = (1..=3)
+        .map(|id| (id, ClusterMember::new(format!("127.0.0.1:{id}"))))
+        .collect::<BTreeMap<_, _>>();
     let entry = openraft::entry::RaftEntry::new(
         LogId::new_term_index(5, 0),
         openraft::EntryPayload::Membership(RaftMembership::from(members)),
     );
     let vote = Vote::new_committed(5, 2);
-    let request = AppendEntriesRequest { vote, prev_log_id: None, entries: vec![entry], leader_commit: None };
+    let request =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: vec![entry], leader_commit: None };
     assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
     let before = log.get_log_state().await.unwrap().last_log_id;
     assert!(before.is_some());
@@ -204,25 +234,33 @@ impl RaftNetworkV2<TypeConfig> for GatedPeer {
 async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     let data = temporary();
     let (let_take, takes_entries) = watch::channel(false);
-    let (raft, _log) = node_over(GatedPeer { takes_entries, is_for_heartbeats: false }, &data).await;
+    let (raft, _log) =
+        node_over(GatedPeer { takes_entries, is_for_heartbeats: false }, &data).await;
     // This node has the former leader's last entry, but does not know that it was committed and
     // acknowledged.
-    let members = (1..=2).map(|id| (id, ClusterMember::new(format!("127.0.0.1:{id}")))).collect::<BTreeMap<_, _>>();
-    let entry = |index, payload| openraft::entry::RaftEntry::new(LogId::new_term_index(5, index), payload);
+    let members = (1..=2)
+        .map(|id| (id, ClusterMember::new(format!("127.0.0.1:{id}"))))
+        .collect::<BTreeMap<_, _>>();
+    let entry =
+        |index, payload| openraft::entry::RaftEntry::new(LogId::new_term_index(5, index), payload);
     let entries = vec![
         entry(0, openraft::EntryPayload::Membership(RaftMembership::from(members))),
         entry(1, openraft::EntryPayload::Blank),
     ];
     let committed = Some(LogId::new_term_index(5, 0));
     let vote = Vote::new_committed(5, 2);
-    let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: committed };
+    let request =
+        AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: committed };
     assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
 
     raft.trigger().elect(false).await.unwrap();
     let timeout = std::time::Duration::from_secs(20);
-    let leads = |metrics: &openraft::RaftMetrics<_>| metrics.current_leader == Some(1) && metrics.current_term > 5;
+    let leads = |metrics: &openraft::RaftMetrics<_>| {
+        metrics.current_leader == Some(1) && metrics.current_term > 5
+    };
     raft.wait(Some(timeout)).metrics(leads, "it leads").await.unwrap();
-    let option = LinearizerOption::new(Some(std::time::Duration::ZERO), true).with_wait_timeout(timeout);
+    let option =
+        LinearizerOption::new(Some(std::time::Duration::ZERO), true).with_wait_timeout(timeout);
     let linearizer = raft.get_read_linearizer(option).await.unwrap();
     let read = linearizer.read_log_id();
     assert_eq!((read.committed_leader_id().term, read.index()), (6, 2));
@@ -230,7 +268,10 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     assert!(applied.is_none_or(|applied| applied.index() == 0), "{applied:?}");
     // The entry that the read waits for is committed as soon as the peer takes entries.
     let_take.send_replace(true);
-    raft.wait(Some(timeout)).applied_index_at_least(Some(2), "its own entry is committed").await.unwrap();
+    raft.wait(Some(timeout))
+        .applied_index_at_least(Some(2), "its own entry is committed")
+        .await
+        .unwrap();
     raft.shutdown().await.unwrap();
 }
 
@@ -239,7 +280,9 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
 struct Panicking(LogStore);
 
 impl RaftLogReader<TypeConfig> for Panicking {
-    async fn try_get_log_entries<RB: std::ops::RangeBounds<u64> + Clone + std::fmt::Debug + OptionalSend>(
+    async fn try_get_log_entries<
+        RB: std::ops::RangeBounds<u64> + Clone + std::fmt::Debug + OptionalSend,
+    >(
         &mut self,
         range: RB,
     ) -> std::io::Result<Vec<LogEntry>> {
@@ -297,6 +340,9 @@ async fn a_panic_in_openrafts_task_ends_the_node() {
     ));
     let founded = raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
     assert!(founded.is_err(), "the log took an entry");
-    let line = tokio::time::timeout(std::time::Duration::from_secs(20), heard.recv()).await.unwrap().unwrap();
+    let line = tokio::time::timeout(std::time::Duration::from_secs(20), heard.recv())
+        .await
+        .unwrap()
+        .unwrap();
     assert!(line.contains("this node stops") && !line.contains('\n'), "{line}");
 }

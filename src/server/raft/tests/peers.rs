@@ -17,8 +17,8 @@ use crate::raft::leadership::Contacts;
 use crate::raft::message::{self, RaftRequest, RaftResponse, SmallRequest};
 use crate::raft::rpc::{LogProgress, check_append, check_request, check_response};
 use crate::raft::types::{
-    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta, StoredMembership, TypeConfig,
-    Vote,
+    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta,
+    StoredMembership, TypeConfig, Vote,
 };
 use crate::registry::{CommandFailure, KeepAlive};
 use crate::tests::clusters::raft::Cluster;
@@ -33,14 +33,23 @@ fn blank(term: u64, index: u64) -> LogEntry {
     LogEntry::new(id(term, index), EntryPayload::Blank)
 }
 
-fn append(vote: Vote, prev: Option<LogId>, entries: Vec<LogEntry>) -> AppendEntriesRequest<TypeConfig> {
+fn append(
+    vote: Vote,
+    prev: Option<LogId>,
+    entries: Vec<LogEntry>,
+) -> AppendEntriesRequest<TypeConfig> {
     AppendEntriesRequest { vote, prev_log_id: prev, entries, leader_commit: None }
 }
 
 fn members(ids: &[NodeId]) -> StoredMembership {
-    let nodes =
-        ids.iter().map(|id| (*id, ClusterMember::new(format!("h:{id}")))).collect::<std::collections::BTreeMap<_, _>>();
-    StoredMembership::new(Some(id(1, 0)), RaftMembership::new(vec![ids.iter().copied().collect()], nodes).unwrap())
+    let nodes = ids
+        .iter()
+        .map(|id| (*id, ClusterMember::new(format!("h:{id}"))))
+        .collect::<std::collections::BTreeMap<_, _>>();
+    StoredMembership::new(
+        Some(id(1, 0)),
+        RaftMembership::new(vec![ids.iter().copied().collect()], nodes).unwrap(),
+    )
 }
 
 #[test]
@@ -49,7 +58,11 @@ fn impossible_messages_are_refused_and_valid_ones_are_accepted() {
     let check = |request: RaftRequest| check_request(&request, 2, own).is_ok();
     let leads = Vote::new_committed(7, 2);
 
-    assert!(check(RaftRequest::Append(append(leads, None, vec![blank(1, 0), blank(1, 1), blank(7, 2)]))));
+    assert!(check(RaftRequest::Append(append(
+        leads,
+        None,
+        vec![blank(1, 0), blank(1, 1), blank(7, 2)]
+    ))));
     assert!(check(RaftRequest::Append(append(leads, Some(id(6, 20)), vec![blank(7, 21)]))));
     let hole = append(leads, Some(id(6, 20)), vec![blank(7, 22)]);
     let no_beginning = append(leads, None, vec![blank(1, 5)]);
@@ -57,15 +70,20 @@ fn impossible_messages_are_refused_and_valid_ones_are_accepted() {
     let ahead = append(leads, Some(id(6, 20)), vec![blank(8, 21)]);
     let last = append(leads, Some(id(6, u64::MAX)), vec![blank(7, 0)]);
     // openraft #2245: the commit index of a later leadership with an old leader's vote.
-    let newer_commit = AppendEntriesRequest { leader_commit: Some(id(9, 20)), ..append(leads, None, Vec::new()) };
+    let newer_commit =
+        AppendEntriesRequest { leader_commit: Some(id(9, 20)), ..append(leads, None, Vec::new()) };
     for wrong in [hole, no_beginning, back, ahead, last, newer_commit] {
         assert!(check_append(&wrong).is_err(), "{wrong}");
         assert!(!check(RaftRequest::Append(wrong)));
     }
-    assert!(!check(RaftRequest::Append(append(Vote::new_committed(7, 3), None, Vec::new()))), "another's vote");
+    assert!(
+        !check(RaftRequest::Append(append(Vote::new_committed(7, 3), None, Vec::new()))),
+        "another's vote"
+    );
     assert!(!check(RaftRequest::Append(append(Vote::new(7, 2), None, Vec::new()))), "no leader");
 
-    let elect = |vote, last| check(RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(vote, last))));
+    let elect =
+        |vote, last| check(RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(vote, last))));
     assert!(elect(Vote::new(8, 2), Some(id(7, 90))) && elect(Vote::new(1 << 40, 2), None));
     assert!(!elect(Vote::new(u64::MAX, 2), None) && !elect(Vote::new(8, 3), None));
     assert!(!elect(Vote::new_committed(8, 2), None) && !elect(Vote::new(8, 2), Some(id(9, 90))));
@@ -76,8 +94,13 @@ fn impossible_messages_are_refused_and_valid_ones_are_accepted() {
     };
     assert!(snapshot(Some(id(7, 30)), members(&[1, 2])));
     assert!(!snapshot(Some(id(8, 30)), members(&[1, 2])), "of a later term than its leader");
-    assert!(!snapshot(Some(id(7, 20)), members(&[1, 2])), "another entry than the one committed here");
-    assert!(!snapshot(Some(id(7, u64::MAX)), members(&[1, 2])) && !snapshot(None, members(&[1, 2])));
+    assert!(
+        !snapshot(Some(id(7, 20)), members(&[1, 2])),
+        "another entry than the one committed here"
+    );
+    assert!(
+        !snapshot(Some(id(7, u64::MAX)), members(&[1, 2])) && !snapshot(None, members(&[1, 2]))
+    );
     assert!(!snapshot(Some(id(7, 30)), StoredMembership::default()), "nobody votes");
 }
 
@@ -102,7 +125,10 @@ fn an_answer_with_an_absurd_term_is_refused() {
             RaftResponse::Vote(VoteResponse::new(vote, None, false)),
             RaftResponse::Snapshot(openraft::raft::SnapshotResponse::new(vote)),
         ];
-        assert!(answers.iter_mut().all(|answer| check_response(answer, 2, &sent).is_ok() == fits), "{vote}");
+        assert!(
+            answers.iter_mut().all(|answer| check_response(answer, 2, &sent).is_ok() == fits),
+            "{vote}"
+        );
     }
 }
 
@@ -112,17 +138,29 @@ fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
     let sent = Vote::new_committed(7, 1);
     let for_peer = Vote::new(9, 2);
     let for_other = Vote::new(9, 3);
-    for (shown, taken) in
-        [(Vote::new(9, 1), for_peer), (Vote::new_committed(9, 1), for_peer), (for_other, for_other), (sent, sent)]
-    {
+    for (shown, taken) in [
+        (Vote::new(9, 1), for_peer),
+        (Vote::new_committed(9, 1), for_peer),
+        (for_other, for_other),
+        (sent, sent),
+    ] {
         let mut answer = RaftResponse::Append(AppendEntriesResponse::HigherVote(shown));
         check_response(&mut answer, 2, &sent).unwrap();
-        assert!(matches!(answer, RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) if vote == taken));
+        assert!(matches!(
+            answer,
+            RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) if vote == taken
+        ));
     }
 }
 
 /// Sends these frames to a node, and returns its answer.
-async fn say(links: &Links, to: NodeId, at: &str, purpose: Purpose, frames: &[Vec<u8>]) -> RaftResponse {
+async fn say(
+    links: &Links,
+    to: NodeId,
+    at: &str,
+    purpose: Purpose,
+    frames: &[Vec<u8>],
+) -> RaftResponse {
     let mut link = links.dial(to, at, purpose).await.unwrap();
     for frame in frames {
         link.writer.send(frame).await.unwrap();
@@ -145,14 +183,23 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
 
     let term = cluster.nodes[&victim].status().term;
     let vote = Vote::new_committed(term + 1, hostile);
-    let meta = SnapshotMeta { last_log_id: Some(id(term, 1_000)), last_membership: members(&[1, 2, 3]) };
-    let announced = |pieces| message::encode_small(&SmallRequest::Snapshot { vote, meta: meta.clone(), pieces });
+    let meta =
+        SnapshotMeta { last_log_id: Some(id(term, 1_000)), last_membership: members(&[1, 2, 3]) };
+    let announced = |pieces| {
+        message::encode_small(&SmallRequest::Snapshot { vote, meta: meta.clone(), pieces })
+    };
     let said = [
         (
             Purpose::Election,
-            vec![message::encode_small(&SmallRequest::Vote(VoteRequest::new(Vote::new(u64::MAX, hostile), None)))],
+            vec![message::encode_small(&SmallRequest::Vote(VoteRequest::new(
+                Vote::new(u64::MAX, hostile),
+                None,
+            )))],
         ),
-        (Purpose::Replication, vec![message::encode_append(&append(vote, Some(id(term, 1)), vec![blank(term, 900)]))]),
+        (
+            Purpose::Replication,
+            vec![message::encode_append(&append(vote, Some(id(term, 1)), vec![blank(term, 900)]))],
+        ),
         (Purpose::Snapshot, vec![announced(0)]),
         (Purpose::Snapshot, vec![announced(1), message::encode_piece(b"no table")]),
         (Purpose::Snapshot, vec![announced(1), message::encode_piece(&[0; 100_000])]),
@@ -166,7 +213,9 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
     let proposal = Proposal::from_bytes(vec![STEP_VERSION, 0, 9, 9].into());
-    let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON).await;
+    let reply = forwarder
+        .ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON)
+        .await;
     assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");
 
     links.close();
@@ -176,7 +225,10 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     cluster.restart(victim).await;
     cluster.restart(hostile).await;
     for (node, name) in [(victim, "before"), (hostile, "after"), (leader, "after")] {
-        assert_eq!(cluster.whereis(node, name, Consistency::Linearizable).await, Ok(Some("a".into())));
+        assert_eq!(
+            cluster.whereis(node, name, Consistency::Linearizable).await,
+            Ok(Some("a".into()))
+        );
     }
 }
 
@@ -188,18 +240,25 @@ async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_req
     let two = links(2).await;
     let answer = |ask: ForwardRequest, _| {
         let ForwardRequest::KeepAlive(keep) = ask else { panic!("{ask:?}") };
-        std::future::ready(Ok(ForwardReply::KeptAlive { leases: Vec::new(), revision: keep.leases.len() as u64 }))
+        std::future::ready(Ok(ForwardReply::KeptAlive {
+            leases: Vec::new(),
+            revision: keep.leases.len() as u64,
+        }))
     };
     let contacts = Arc::new(Contacts::default());
     tokio::spawn(forward::serve(two.accept(Purpose::Forward), contacts.clone(), answer));
     let at = two.local_addr().to_string();
     let forwarder = Forwarder::new(one, contacts, move |_| Some(at.clone()));
 
-    let leases = (0..1_000).map(|at| format!("1-{at:0>120}").parse().unwrap()).collect::<Vec<LeaseId>>();
+    let leases =
+        (0..1_000).map(|at| format!("1-{at:0>120}").parse().unwrap()).collect::<Vec<LeaseId>>();
     let until = tokio::time::Instant::now() + SOON;
     let ask = ForwardRequest::KeepAlive(KeepAlive { leases, ..KeepAlive::default() });
     let calls = (0..FRAME_LEN_MAX / 120_000 + 20).map(|_| forwarder.ask(2, &ask, until));
     for answered in futures_util::future::join_all(calls).await {
-        assert!(matches!(answered, Ok(Ok(ForwardReply::KeptAlive { revision: 1_000, .. }))), "{answered:?}");
+        assert!(
+            matches!(answered, Ok(Ok(ForwardReply::KeptAlive { revision: 1_000, .. }))),
+            "{answered:?}"
+        );
     }
 }

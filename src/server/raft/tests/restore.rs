@@ -25,7 +25,8 @@ fn ttls(table: &Table) -> Vec<u64> {
 async fn c11_leases_are_restored_from_a_backup() {
     let mut table = Table::default();
     for (lease, ttl_ms) in [("a", 60_000), ("b", 20_000), ("c", 50_000)] {
-        let action = Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None };
+        let action =
+            Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None };
         table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
     let dir = temporary();
@@ -33,7 +34,8 @@ async fn c11_leases_are_restored_from_a_backup() {
     let data = dir.path().join("data");
     write(&file, table);
     restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None).await.unwrap();
-    let store = SnapshotStore::open(&test_world(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
+    let store =
+        SnapshotStore::open(&test_world(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = store.current().unwrap();
     let content = store.install(&found.meta, &found.snapshot).unwrap();
     assert_eq!(ttls(&content.table), [60_000, 20_000, 50_000]);
@@ -68,7 +70,13 @@ fn a_backup_whose_parts_do_not_fit_together_is_refused() {
     let lease = || Some("l".parse().unwrap());
     for action in [
         Action::CreateLease { lease: lease(), ttl_ms: 60_000, credential: None },
-        Action::Register { name, owner, meta: Meta::empty(), lease: lease(), condition: Condition::Free },
+        Action::Register {
+            name,
+            owner,
+            meta: Meta::empty(),
+            lease: lease(),
+            condition: Condition::Free,
+        },
         Action::Join { group, member, meta: Meta::empty(), lease: lease() },
         Action::CreateLease { lease: Some("m".parse().unwrap()), ttl_ms: 60_000, credential: None },
         Action::RevokeLease { lease: "m".parse().unwrap(), by: None },

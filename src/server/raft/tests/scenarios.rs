@@ -30,13 +30,21 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(flaws: &[Flaw]) -> Re
         }
         let taken = cluster.register(late, &name, "b").await.unwrap();
         assert!(matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })), "{taken:?}");
-        let ended = cluster.nodes[&leader].registry.execute(unregister(&name), &command_call(5_000)).await.unwrap();
+        let ended = cluster.nodes[&leader]
+            .registry
+            .execute(unregister(&name), &command_call(5_000))
+            .await
+            .unwrap();
         assert_eq!(ended.value, Outcome::Ended(EndTime::Now));
         let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.is_some() {
             return Err(format!("{name} was given up, and is found"));
         }
-        let again = cluster.nodes[&late].registry.execute(unregister(&name), &command_call(5_000)).await.unwrap();
+        let again = cluster.nodes[&late]
+            .registry
+            .execute(unregister(&name), &command_call(5_000))
+            .await
+            .unwrap();
         assert_eq!(again.value, Outcome::Refused(Refusal::NotFound));
         let granted = cluster.register(late, &name, "b").await.unwrap();
         assert!(matches!(granted, Outcome::Granted { .. }), "{granted:?}");

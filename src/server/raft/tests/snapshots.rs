@@ -35,8 +35,11 @@ fn content(names: usize) -> SnapshotContent {
         let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(1_000)).parse::<Meta>().unwrap();
         let name = format!("name-{at}").parse().unwrap();
         let owner = "owner".parse().unwrap();
-        let action = Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
-        content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+        let action =
+            Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
+        content
+            .table
+            .apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
     content
 }
@@ -80,7 +83,11 @@ fn current(store: &Arc<SnapshotStore>) -> (Option<LogId>, SnapshotContent) {
 }
 
 /// Receives these pieces and installs them.
-fn receive(store: &Arc<SnapshotStore>, index: u64, pieces: &[Vec<u8>]) -> std::io::Result<SnapshotContent> {
+fn receive(
+    store: &Arc<SnapshotStore>,
+    index: u64,
+    pieces: &[Vec<u8>],
+) -> std::io::Result<SnapshotContent> {
     let mut draft = store.draft()?;
     pieces.iter().try_for_each(|piece| draft.push(piece))?;
     store.install(&meta(index), &draft.finish()?)
@@ -112,7 +119,12 @@ fn the_rows_of_a_snapshot_are_written_about_once() {
     }
     let written_by_process = || {
         let counters = std::fs::read_to_string("/proc/self/io").unwrap();
-        counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
+        counters
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar: "))
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
     };
     let data = directory();
     let store = open(data.path());
@@ -137,9 +149,12 @@ fn an_incomplete_snapshot_changes_nothing() {
     swapped.swap(1, 3);
     flipped[0][0] ^= 1;
     longer.push(vec![7]);
-    for (what, torn) in
-        [("without its end", &whole[..4]), ("swapped", &swapped), ("flipped", &flipped), ("longer", &longer)]
-    {
+    for (what, torn) in [
+        ("without its end", &whole[..4]),
+        ("swapped", &swapped),
+        ("flipped", &flipped),
+        ("longer", &longer),
+    ] {
         assert!(receive(&store, 9, torn).is_err(), "{what}");
         assert_eq!(current(&store), (meta(5).last_log_id, kept.clone()), "{what}");
     }
@@ -166,7 +181,8 @@ fn an_incomplete_snapshot_changes_nothing() {
 async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     let data = directory();
     let store = open(data.path());
-    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let (mut machine, _view) =
+        StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     store.build(&meta(5), &content(300)).unwrap();
     let sent = store.current().unwrap().snapshot;
     assert!(machine.try_create_snapshot_builder(false).await.is_none());
@@ -187,7 +203,8 @@ async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
 async fn s4_a_store_has_at_most_two_snapshots() {
     let data = directory();
     let store = open(data.path());
-    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let (mut machine, view) =
+        StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     store.build(&meta(5), &content(300)).unwrap();
     let sent = store.current().unwrap().snapshot;
     store.build(&meta(9), &content(10)).unwrap();
@@ -196,7 +213,10 @@ async fn s4_a_store_has_at_most_two_snapshots() {
     let received = store.draft().unwrap();
     assert!(sent.piece(0).is_err(), "a slow peer must not keep a third snapshot");
     view.want_snapshot(true);
-    assert!(machine.try_create_snapshot_builder(false).await.is_none(), "none is built while one arrives");
+    assert!(
+        machine.try_create_snapshot_builder(false).await.is_none(),
+        "none is built while one arrives"
+    );
 
     drop((permit, received));
     let builder = machine.try_create_snapshot_builder(false).await.unwrap();
@@ -210,28 +230,42 @@ async fn s4_a_store_has_at_most_two_snapshots() {
 #[tokio::test]
 async fn the_same_snapshot_is_not_written_twice() {
     let data = directory();
-    let (mut machine, view) = StateMachine::new(open(data.path()), None, Feed::new(1, 10), Arc::default());
+    let (mut machine, view) =
+        StateMachine::new(open(data.path()), None, Feed::new(1, 10), Arc::default());
     for index in 0..2 {
         let entry = LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Blank);
         machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
         view.want_snapshot(true);
         machine.try_create_snapshot_builder(false).await.unwrap().build_snapshot().await.unwrap();
         view.want_snapshot(true);
-        assert!(machine.try_create_snapshot_builder(false).await.is_none(), "again at entry {index}");
+        assert!(
+            machine.try_create_snapshot_builder(false).await.is_none(),
+            "again at entry {index}"
+        );
     }
 }
 
 fn registration(name: &str) -> Proposal {
     let name = name.parse().unwrap();
     let owner = "owner".parse().unwrap();
-    let action = Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free };
+    let action = Action::Register {
+        name,
+        owner,
+        meta: Meta::empty(),
+        lease: None,
+        condition: Condition::Free,
+    };
     Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
 }
 
 /// Returns the registration of a name with a line break, which an earlier release may have allowed.
 pub fn old_registration() -> Proposal {
     let step = registration("old_name");
-    let bytes = step.bytes().iter().map(|byte| if *byte == b'_' { b'\n' } else { *byte }).collect::<Vec<_>>();
+    let bytes = step
+        .bytes()
+        .iter()
+        .map(|byte| if *byte == b'_' { b'\n' } else { *byte })
+        .collect::<Vec<_>>();
     let old = Proposal::from_bytes(bytes.into());
     assert!(old.check_forwarded().is_err(), "it is let in today");
     old
@@ -251,12 +285,19 @@ async fn apply(machine: &mut StateMachine, first: u64, proposals: Vec<Proposal>)
 async fn a_committed_name_that_is_now_invalid_is_still_applied() {
     let data = directory();
     let store = open(data.path());
-    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let (mut machine, _view) =
+        StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     apply(&mut machine, 1, vec![old_registration()]).await;
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     let (_, kept) = current(&store);
-    let Answer::Entries { entries, .. } = kept.table.query(&Query::Names { page: Page::default() }) else { panic!() };
-    assert!(matches!(&entries[0].holder, Holder::Owner(name, _) if name.as_str() == "old\nname"), "{entries:?}");
+    let Answer::Entries { entries, .. } = kept.table.query(&Query::Names { page: Page::default() })
+    else {
+        panic!()
+    };
+    assert!(
+        matches!(&entries[0].holder, Holder::Owner(name, _) if name.as_str() == "old\nname"),
+        "{entries:?}"
+    );
 }
 
 /// Other nodes may be able to apply the entry. A snapshot without it must not pass for theirs.
@@ -264,13 +305,18 @@ async fn a_committed_name_that_is_now_invalid_is_still_applied() {
 async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
     let data = directory();
     let store = open(data.path());
-    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let (mut machine, view) =
+        StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     let unreadable = Proposal::from_bytes(vec![9].into());
     apply(&mut machine, 0, vec![registration("a")]).await;
     assert_eq!(view.failure(), None);
     apply(&mut machine, 1, vec![registration("b"), unreadable, registration("c")]).await;
     apply(&mut machine, 4, vec![registration("d")]).await;
-    assert!(view.failure().unwrap().starts_with("log entry 2 cannot be applied: "), "{:?}", view.failure());
+    assert!(
+        view.failure().unwrap().starts_with("log entry 2 cannot be applied: "),
+        "{:?}",
+        view.failure()
+    );
     let seen = view.now().clone();
     assert_eq!((seen.table.revision(), seen.applied), (1, Some(LogId::new_term_index(1, 0))));
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
@@ -286,12 +332,22 @@ async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
     let (go, gate) = channel();
     // The first sync belongs to the opening.
     go.send(()).unwrap();
-    let store = SnapshotStore::open(&test_world(), data.path(), false, Box::new(Gate { arrived, go: gate })).unwrap();
+    let store = SnapshotStore::open(
+        &test_world(),
+        data.path(),
+        false,
+        Box::new(Gate { arrived, go: gate }),
+    )
+    .unwrap();
     arrivals.recv().unwrap();
-    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    let (mut machine, _view) =
+        StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     let building = thread::spawn(move || store.build(&meta(5), &content(10)).map(drop));
     arrivals.recv().unwrap();
-    let asking = tokio::spawn(async move { machine.get_current_snapshot().await.map(|found| found.is_some()) });
+    let asking =
+        tokio::spawn(
+            async move { machine.get_current_snapshot().await.map(|found| found.is_some()) },
+        );
     let named = tokio::time::timeout(SOON, asking).await;
     drop(go);
     building.join().unwrap().unwrap();
@@ -302,7 +358,10 @@ async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
 /// The log once stalled while an old snapshot was deleted.
 #[tokio::test]
 async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() {
-    if !in_own_process("raft::tests::snapshots::old_snapshots_and_entries_are_deleted_while_another_database_is_read") {
+    if !in_own_process(
+        "raft::tests::snapshots::\
+     old_snapshots_and_entries_are_deleted_while_another_database_is_read",
+    ) {
         return;
     }
     let data = directory();

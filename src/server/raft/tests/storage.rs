@@ -52,7 +52,10 @@ pub fn close((store, closed): (LogStore, CloseSignal)) {
 
 pub fn entry(term: u64, index: u64) -> LogEntry {
     let bytes = format!("{term} {index} {}", "x".repeat(200)).into_bytes();
-    LogEntry::new(LogId::new_term_index(term, index), EntryPayload::Normal(Proposal::from_bytes(bytes.into())))
+    LogEntry::new(
+        LogId::new_term_index(term, index),
+        EntryPayload::Normal(Proposal::from_bytes(bytes.into())),
+    )
 }
 
 pub fn entries(term: u64, range: std::ops::Range<u64>) -> Vec<LogEntry> {
@@ -66,8 +69,12 @@ pub async fn all(store: &mut LogStore) -> Vec<LogEntry> {
 /// Copies the directory as a kill would leave it now: with everything that the kernel has, and
 /// nothing that a proper stop would write.
 pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
-    let written =
-        || fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap()).max();
+    let written = || {
+        fs::read_dir(path)
+            .unwrap()
+            .map(|entry| entry.unwrap().metadata().unwrap().modified().unwrap())
+            .max()
+    };
     loop {
         let copy = directory();
         let before = written();
@@ -99,8 +106,13 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let data = directory();
         let (store, _) = open(&data.path().join("raft")).unwrap();
-        let snapshots =
-            SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
+        let snapshots = SnapshotStore::open(
+            &test_world(),
+            &data.path().join("snap"),
+            false,
+            Box::new(Fdatasync),
+        )
+        .unwrap();
         // openraft's suite applies entries that were never appended.
         let (machine, _) = StateMachine::new(snapshots, None, Feed::new(1, 100), Arc::default());
         Ok((data, store, machine))
@@ -125,7 +137,10 @@ impl Barrier for Counting {
 
 /// Checks that every acknowledged append, vote and truncation has at least one `fdatasync` before
 /// its acknowledgement.
-async fn every_acknowledgement_is_paid_for(barrier: impl Barrier, syncs: Arc<AtomicU64>) -> Result<(), String> {
+async fn every_acknowledgement_is_paid_for(
+    barrier: impl Barrier,
+    syncs: Arc<AtomicU64>,
+) -> Result<(), String> {
     let data = directory();
     let mut store = open_with(data.path(), false, barrier).unwrap();
     let paid = |before: u64, what: &str| match syncs.load(Ordering::SeqCst) > before {
@@ -203,11 +218,17 @@ async fn appends_wait_for_the_sync_that_began_after_them_and_are_confirmed_in_or
         }
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(acknowledged.iter_mut().all(|when| when.try_recv().is_err()), "acknowledged before any sync ended");
+    assert!(
+        acknowledged.iter_mut().all(|when| when.try_recv().is_err()),
+        "acknowledged before any sync ended"
+    );
     go.send(()).unwrap();
     acknowledged.remove(0).await.unwrap().unwrap();
     arrivals.recv().unwrap();
-    assert!(acknowledged.iter_mut().all(|when| when.try_recv().is_err()), "acknowledged by an older sync");
+    assert!(
+        acknowledged.iter_mut().all(|when| when.try_recv().is_err()),
+        "acknowledged by an older sync"
+    );
     go.send(()).unwrap();
     for when in acknowledged {
         when.await.unwrap().unwrap();
@@ -221,7 +242,11 @@ struct Failing(Arc<Mutex<bool>>);
 
 impl Barrier for Failing {
     fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
-        if *self.0.lock().unwrap() { Err(io::Error::other("the disk is gone")) } else { Fdatasync.sync(file) }
+        if *self.0.lock().unwrap() {
+            Err(io::Error::other("the disk is gone"))
+        } else {
+            Fdatasync.sync(file)
+        }
     }
 }
 
@@ -233,7 +258,8 @@ async fn a_failed_sync_is_reported_once_and_is_final() {
     let fatal = errors.clone();
     let world = test_world().on_fatal(move |line| fatal.lock().unwrap().push(line.to_owned()));
     let barrier = Box::new(Failing(fails.clone()));
-    let (mut store, _closed) = LogStore::open(&world, data.path(), false, barrier, LogLimits::default()).unwrap();
+    let (mut store, _closed) =
+        LogStore::open(&world, data.path(), false, barrier, LogLimits::default()).unwrap();
     store.blocking_append([entry(1, 0)]).await.unwrap();
     *fails.lock().unwrap() = true;
     assert!(store.blocking_append([entry(1, 1)]).await.is_err());
@@ -282,7 +308,10 @@ async fn truncation_and_purge_outlive_a_kill() {
     let (_guard, killed) = as_killed(data.path());
     let mut again = open_with(&killed, true, Fdatasync).unwrap().0;
     assert_eq!(all(&mut again).await, expected);
-    assert_eq!(again.get_log_state().await.unwrap().last_purged_log_id, Some(LogId::new_term_index(1, 44)));
+    assert_eq!(
+        again.get_log_state().await.unwrap().last_purged_log_id,
+        Some(LogId::new_term_index(1, 44))
+    );
 }
 
 #[tokio::test]
@@ -409,7 +438,9 @@ async fn settings_that_a_crash_has_left_incomplete_are_written_again() {
     let path = data.path().join("conf");
     let complete = fs::read(&path).unwrap();
     let (text, checksum) = complete.split_at(complete.len() - 4);
-    for incomplete in [text.to_vec(), vec![0; text.len()], [&vec![0; text.len()], checksum].concat()] {
+    for incomplete in
+        [text.to_vec(), vec![0; text.len()], [&vec![0; text.len()], checksum].concat()]
+    {
         fs::write(&path, incomplete).unwrap();
         let mut again = open_with(data.path(), true, Fdatasync).unwrap();
         assert_eq!(all(&mut again.0).await, entries(1, 0..10));
@@ -427,8 +458,9 @@ async fn a_torn_sled_index_is_rebuilt() {
         close(store);
     }
     let snap = fs::read_dir(data.path()).unwrap().map(|entry| entry.unwrap().path());
-    let snaps =
-        snap.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("snap.")).collect::<Vec<_>>();
+    let snaps = snap
+        .filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("snap."))
+        .collect::<Vec<_>>();
     assert!(!snaps.is_empty());
     for snap in snaps {
         let len = fs::metadata(&snap).unwrap().len();
@@ -510,7 +542,9 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
 
     // Which segments of the file are still in use depends on the timing of sled's threads. Damage
     // to a segment that sled has freed is harmless, so the log may be opened if it is complete.
-    for (name, offset, byte) in [("the first page is gone", 0, 0), ("noise in the middle", 500_000, 0xa5)] {
+    for (name, offset, byte) in
+        [("the first page is gone", 0, 0), ("noise in the middle", 500_000, 0xa5)]
+    {
         let places = Vec::from_iter((offset..len).step_by(SEGMENT_LEN));
         let damage = |file: &mut File, place: u64| {
             file.seek(SeekFrom::Start(place)).unwrap();
@@ -523,7 +557,10 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
             match open_with(&torn, true, Fdatasync) {
                 Ok(mut store) => {
                     println!("the damage at {place} of {len} bytes was not rejected");
-                    assert!(all(&mut store.0).await == entries(1, 0..8_000), "{name}, at {place}: entries are lost");
+                    assert!(
+                        all(&mut store.0).await == entries(1, 0..8_000),
+                        "{name}, at {place}: entries are lost"
+                    );
                     close(store);
                 }
                 rejected => drop(refusal(rejected)),
@@ -545,10 +582,14 @@ fn a_directory_of_another_node_cluster_or_version_is_refused_with_advice() {
     let other = line(DataOwner { cluster: "green".into(), node: 1 });
     assert!(other.contains("belongs to the cluster \"blue\""), "{other}");
     let file = data.path().join("cp.owner");
-    let text = fs::read_to_string(&file).unwrap().replace(&format!("format {DATA_FORMAT}"), "format 0");
+    let text =
+        fs::read_to_string(&file).unwrap().replace(&format!("format {DATA_FORMAT}"), "format 0");
     fs::write(&file, text).unwrap();
     let other = line(owner);
-    assert!(other.contains(&format!("is of format 0, this program reads format {DATA_FORMAT}")), "{other}");
+    assert!(
+        other.contains(&format!("is of format 0, this program reads format {DATA_FORMAT}")),
+        "{other}"
+    );
 }
 
 #[test]

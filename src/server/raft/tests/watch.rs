@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate_api::{
-    Change, ChangeSet, Entry, Filter, Holder, Meta, Position, Revision, Token, UnixMillis, WatchEvent, WatchMessage,
+    Change, ChangeSet, Entry, Filter, Holder, Meta, Position, Revision, Token, UnixMillis,
+    WatchEvent, WatchMessage,
 };
 use tokio::sync::watch;
 
@@ -37,14 +38,18 @@ fn event(revision: u64, name: &str) -> ChangeSet {
 /// dropped.
 fn node(revisions: u64, kept: usize) -> (WatchSource, watch::Sender<LeaderStatus>) {
     let feed = Feed::new(1, kept);
-    let (leader_status, seen) = watch::channel(LeaderStatus { has_quorum: true, ..LeaderStatus::default() });
-    let watches = WatchSource { cluster: CLUSTER, feed, leader_status: seen, progress_period: LONG };
+    let (leader_status, seen) =
+        watch::channel(LeaderStatus { has_quorum: true, ..LeaderStatus::default() });
+    let watches =
+        WatchSource { cluster: CLUSTER, feed, leader_status: seen, progress_period: LONG };
     publish(&watches, 1..=revisions);
     (watches, leader_status)
 }
 
 fn publish(watches: &WatchSource, revisions: std::ops::RangeInclusive<u64>) {
-    watches.feed.append(revisions.map(|revision| event(revision, if revision % 10 == 0 { "ten" } else { "other" })));
+    watches.feed.append(
+        revisions.map(|revision| event(revision, if revision % 10 == 0 { "ten" } else { "other" })),
+    );
     watches.feed.publish();
 }
 
@@ -146,7 +151,10 @@ async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_chan
     tokio::time::advance(Duration::from_secs(2)).await;
     publish(&watches, 2_501..=5_000);
 
-    assert_eq!(watch.next().await, Some(WatchMessage { event: WatchEvent::Resync, position: at(5_000) }));
+    assert_eq!(
+        watch.next().await,
+        Some(WatchMessage { event: WatchEvent::Resync, position: at(5_000) })
+    );
     publish(&watches, 5_001..=5_001);
     assert_eq!(revisions(&mut watch, 1).await, [5_001]);
 }
@@ -154,7 +162,10 @@ async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_chan
 #[tokio::test]
 async fn a_position_that_is_gone_is_refused_or_reported() {
     let (watches, _leader_status) = node(100, 50);
-    assert_eq!(watches.after(49, tens()).err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
+    assert_eq!(
+        watches.after(49, tens()).err(),
+        Some(WatchFailure::Compacted { oldest: Revision::Cp(50) })
+    );
     assert!(watches.after(50, tens()).is_ok());
     let mut watch = watches.resume(10, Filter::default());
     let message = watch.next().await.unwrap();

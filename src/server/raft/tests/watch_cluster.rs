@@ -1,6 +1,9 @@
 //! Watches of `cp` over real links and disks, which are resumed on other nodes.
 
-use quorate_api::{Action, Change, EndReason, Entry, Holder, LeaseId, Meta, Outcome, Revision, WatchEvent, WatchFrom};
+use quorate_api::{
+    Action, Change, EndReason, Entry, Holder, LeaseId, Meta, Outcome, Revision, WatchEvent,
+    WatchFrom,
+};
 
 use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call};
@@ -17,7 +20,8 @@ async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
     let registry = &cluster.nodes[&leader].registry;
     let lease = |at: usize| format!("lease-{at}").parse::<LeaseId>().unwrap();
     for at in 0..LEASES {
-        let create = Action::CreateLease { lease: Some(lease(at)), ttl_ms: 600_000, credential: None };
+        let create =
+            Action::CreateLease { lease: Some(lease(at)), ttl_ms: 600_000, credential: None };
         registry.execute(create, &command_call(10_000)).await.unwrap();
         let join = |member| Action::Join {
             group: format!("group-{at}").parse().unwrap(),
@@ -25,7 +29,8 @@ async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
             meta: Meta::empty(),
             lease: Some(lease(at)),
         };
-        let reply = registry.batch((0..BOUND).map(join).collect(), &command_call(20_000)).await.unwrap();
+        let reply =
+            registry.batch((0..BOUND).map(join).collect(), &command_call(20_000)).await.unwrap();
         assert!(reply.value.iter().all(|outcome| matches!(outcome, Outcome::Granted { .. })));
     }
     let mut position = revision(&cluster.nodes[&leader]).await;
@@ -35,7 +40,8 @@ async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
     }
     for at in 0..LEASES {
         let node = &cluster.nodes[&(at as u64 % 3 + 1)];
-        let mut watch = begin(node, WatchFrom::Resume(Revision::Cp(position).into()), false).await.unwrap();
+        let mut watch =
+            begin(node, WatchFrom::Resume(Revision::Cp(position).into()), false).await.unwrap();
         let (event, next_position) = loop {
             let message = next(&mut watch).await.unwrap();
             match message.event {
@@ -48,7 +54,10 @@ async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
         let group = format!("group-{at}").parse().unwrap();
         assert!(event.changes.iter().all(|change| matches!(
             change,
-            Change::Left { entry: Entry { holder: Holder::Member(left, _), .. }, reason: EndReason::LeaseRevoked }
+            Change::Left {
+                entry: Entry { holder: Holder::Member(left, _), .. },
+                reason: EndReason::LeaseRevoked,
+            }
                 if *left == group
         )));
         assert_eq!(number(&next_position.revision), position + 1);

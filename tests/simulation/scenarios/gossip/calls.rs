@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome, Page, Query,
-    Refusal, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
+    Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome,
+    Page, Query, Refusal, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::net::{Direction, InjectedFault};
@@ -16,7 +16,12 @@ use crate::clusters::gossip::{Cluster, create_lease, granted, join, soon, unregi
 use crate::clusters::register;
 use crate::scenarios::{simulated, world_of};
 
-async fn batch(cluster: &Cluster, node: u64, actions: Vec<Action>, acks: usize) -> Reply<Vec<Outcome>> {
+async fn batch(
+    cluster: &Cluster,
+    node: u64,
+    actions: Vec<Action>,
+    acks: usize,
+) -> Reply<Vec<Outcome>> {
     let call = CommandOptions { acks, ..CommandOptions::new(soon()) };
     cluster.nodes[&node].gossip.registry.batch(actions, &call).await.unwrap()
 }
@@ -27,7 +32,9 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
         // This belongs to another run than the batch, and the count has to include that run too.
         granted(cluster.register(2, "held", "h").await);
-        cluster.wait("node 1 sees it", |cluster| async { cluster.owner(1, "held").await.is_some() }).await;
+        cluster
+            .wait("node 1 sees it", |cluster| async { cluster.owner(1, "held").await.is_some() })
+            .await;
         let takeover = Action::Register {
             name: "x".parse().unwrap(),
             owner: "second".parse().unwrap(),
@@ -45,7 +52,9 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
             register("held", "h"),
         ];
         let reply = batch(&cluster, 1, actions, 3).await;
-        let [first, taken, second, absent, ended, last, held] = &reply.value[..] else { panic!("{reply:?}") };
+        let [first, taken, second, absent, ended, last, held] = &reply.value[..] else {
+            panic!("{reply:?}")
+        };
         assert!(matches!(first, Outcome::Granted { .. }), "{first:?}");
         assert!(
             matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })),
@@ -61,7 +70,11 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         assert!(cluster.all_say("y", Some("z")).await && cluster.all_say("x", None).await);
 
         let refused = batch(&cluster, 1, vec![unregister("nobody", None)], 3).await;
-        assert_eq!(refused.provenance.acks, Some((1, 3)), "nothing was done, so nothing was confirmed");
+        assert_eq!(
+            refused.provenance.acks,
+            Some((1, 3)),
+            "nothing was done, so nothing was confirmed"
+        );
         let alone = batch(&cluster, 1, Vec::new(), 1).await;
         assert_eq!((alone.value.len(), alone.provenance.acks), (0, None));
     });
@@ -87,7 +100,9 @@ fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let theirs = granted(cluster.register(1, "x", "o").await);
-        cluster.wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() }).await;
+        cluster
+            .wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() })
+            .await;
         cluster.cut(&[1]);
         // Nothing is forwarded: the other node does not even answer.
         let changed = cluster.execute(
@@ -101,7 +116,9 @@ fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
             },
             1,
         );
-        let Outcome::Held { entry } = changed.await.value else { panic!("the same owner holds it") };
+        let Outcome::Held { entry } = changed.await.value else {
+            panic!("the same owner holds it")
+        };
         assert_eq!(
             (entry.meta.as_str(), entry.token),
             ("{\"at\":2}", theirs.token),
@@ -126,13 +143,22 @@ fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
             ..QueryOptions::new(Instant::now() + timeout, Consistency::Local)
         };
         let registry = &cluster.nodes[&2].gossip.registry;
-        let behind = registry.query(whereis("x"), &call(ahead.clone(), Duration::from_millis(100))).await;
-        let Err(QueryFailure(FailureReason::Behind { applied })) = behind else { panic!("{behind:?}") };
+        let behind =
+            registry.query(whereis("x"), &call(ahead.clone(), Duration::from_millis(100))).await;
+        let Err(QueryFailure(FailureReason::Behind { applied })) = behind else {
+            panic!("{behind:?}")
+        };
         assert_ne!(applied, ahead);
-        let reached = registry.query(whereis("x"), &call(applied, Duration::from_secs(20))).await.unwrap();
-        assert_eq!(reached.value, Answer::Refused(Refusal::NotFound), "what it has reached, it has");
+        let reached =
+            registry.query(whereis("x"), &call(applied, Duration::from_secs(20))).await.unwrap();
+        assert_eq!(
+            reached.value,
+            Answer::Refused(Refusal::NotFound),
+            "what it has reached, it has"
+        );
         cluster.heal();
-        let come = registry.query(whereis("x"), &call(ahead, Duration::from_secs(20))).await.unwrap();
+        let come =
+            registry.query(whereis("x"), &call(ahead, Duration::from_secs(20))).await.unwrap();
         assert!(matches!(come.value, Answer::Entry(_)), "after the heal it comes: {come:?}");
     });
 }
@@ -150,8 +176,12 @@ fn a11_a_read_can_ask_for_a_watchs_position_at_its_own_process_alone() {
                 break message.position.unwrap();
             }
         };
-        let call = QueryOptions { min_revision: Some(position), ..QueryOptions::new(soon(), Consistency::Local) };
-        let read = async |node| cluster.nodes[&node].gossip.registry.query(whereis("x"), &call).await;
+        let call = QueryOptions {
+            min_revision: Some(position),
+            ..QueryOptions::new(soon(), Consistency::Local)
+        };
+        let read =
+            async |node| cluster.nodes[&node].gossip.registry.query(whereis("x"), &call).await;
         assert!(matches!(read(2).await.unwrap().value, Answer::Entry(_)));
         assert!(matches!(read(1).await, Err(QueryFailure(FailureReason::Behind { .. }))));
     });

@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, Refusal, Revision,
+    Action, Answer, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, Refusal,
+    Revision,
 };
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::net::{Direction, InjectedFault};
@@ -22,7 +23,10 @@ fn a_name_registered_on_one_node_is_visible_on_all() {
         let entry = granted(cluster.register(1, "billing", "b1").await);
         assert_eq!(entry.node, 1);
         cluster.wait("all see it", |cluster| cluster.all_say("billing", Some("b1"))).await;
-        assert!(matches!(cluster.register(2, "billing", "b2").await, Outcome::Refused(Refusal::NameTaken { .. })));
+        assert!(matches!(
+            cluster.register(2, "billing", "b2").await,
+            Outcome::Refused(Refusal::NameTaken { .. })
+        ));
         let reply = cluster.execute(3, unregister("billing", Some(entry.token)), 3).await;
         assert_eq!(reply.value, Outcome::Ended(EndTime::Now));
         assert_eq!(reply.provenance.acks, Some((3, 3)));
@@ -42,11 +46,15 @@ fn a13_a_slow_dial_does_not_make_a_node_serve_without_state() {
         // Longer than the first dial may take, but less than the two seconds that a node waits for
         // a state.
         tokio::time::sleep(Duration::from_millis(1_000)).await;
-        assert_eq!(cluster.nodes[&2].gossip.registry.ready(soon()).await, Err(FailureReason::Starting));
+        assert_eq!(
+            cluster.nodes[&2].gossip.registry.ready(soon()).await,
+            Err(FailureReason::Starting)
+        );
         cluster.heal();
         cluster
             .wait("node 2 has it", |cluster| async {
-                cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok() && cluster.owner(2, "x").await.is_some()
+                cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok()
+                    && cluster.owner(2, "x").await.is_some()
             })
             .await;
     });
@@ -79,7 +87,8 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
 
         cluster.heal();
         let healed = cluster.wait("all agree", |cluster| async {
-            cluster.agree() && cluster.nodes.values().all(|node| node.gossip.status().conflicts == 20)
+            cluster.agree()
+                && cluster.nodes.values().all(|node| node.gossip.status().conflicts == 20)
         });
         let healed = healed.await;
         println!("given up after {noticed:?}, agreed {healed:?} after the heal");
@@ -87,15 +96,28 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
         for at in 0..20 {
             assert!(cluster.all_say(&format!("contested-{at}"), Some("left")).await);
         }
-        assert!(cluster.all_say("only-left", Some("l")).await && cluster.all_say("only-right", Some("r")).await);
+        assert!(
+            cluster.all_say("only-left", Some("l")).await
+                && cluster.all_say("only-right", Some("r")).await
+        );
         let records = cluster.nodes[&2].gossip.conflicts(None, 100).unwrap();
-        assert!(records.iter().all(|record| record.loser.owner.as_str() == "right" && record.loser.node == 3));
+        assert!(
+            records
+                .iter()
+                .all(|record| record.loser.owner.as_str() == "right" && record.loser.node == 3)
+        );
         assert_eq!(records, cluster.nodes[&1].gossip.conflicts(None, 100).unwrap());
         assert!(cluster.nodes[&1].gossip.acknowledge(&records[0].id).unwrap());
         cluster
             .wait("all know of the acknowledgement", |cluster| async {
                 cluster.nodes.values().all(|node| {
-                    node.gossip.conflicts(None, 100).unwrap().iter().filter(|r| r.acknowledged).count() == 1
+                    node.gossip
+                        .conflicts(None, 100)
+                        .unwrap()
+                        .iter()
+                        .filter(|r| r.acknowledged)
+                        .count()
+                        == 1
                 })
             })
             .await;
@@ -116,10 +138,14 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
         }
         let reply = cluster.execute(1, unregister("b", None), 2).await;
         assert_eq!(cluster.owner(3, "b").await.as_deref(), Some("o"), "it has not heard of it");
-        let all = cluster.query(&cluster.nodes[&3], whereis("b"), Consistency::Quorum(3)).await.unwrap();
+        let all =
+            cluster.query(&cluster.nodes[&3], whereis("b"), Consistency::Quorum(3)).await.unwrap();
         assert_eq!(all.value, Answer::Refused(Refusal::NotFound));
         let page = Page { limit: 2, ..Page::default() };
-        let listed = cluster.query(&cluster.nodes[&3], Query::Names { page }, Consistency::Quorum(2)).await.unwrap();
+        let listed = cluster
+            .query(&cluster.nodes[&3], Query::Names { page }, Consistency::Quorum(2))
+            .await
+            .unwrap();
         let Answer::Entries { entries, next } = listed.value else { panic!("{listed:?}") };
         let keys = entries.iter().filter_map(|entry| match &entry.holder {
             Holder::Owner(name, _) => Some(name.to_string()),
@@ -136,9 +162,14 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
         let waited = registry.query(whereis("b"), &call(soon())).await.unwrap();
         assert_eq!(waited.value, Answer::Refused(Refusal::NotFound));
         let never = Revision::Ap("1.2.3.4".into());
-        let call =
-            QueryOptions { min_revision: Some(never.into()), ..call(Instant::now() + Duration::from_millis(50)) };
-        assert!(matches!(registry.query(whereis("b"), &call).await, Err(QueryFailure(FailureReason::Behind { .. }))));
+        let call = QueryOptions {
+            min_revision: Some(never.into()),
+            ..call(Instant::now() + Duration::from_millis(50))
+        };
+        assert!(matches!(
+            registry.query(whereis("b"), &call).await,
+            Err(QueryFailure(FailureReason::Behind { .. }))
+        ));
     });
 }
 
@@ -149,14 +180,17 @@ fn a_node_that_stops_replicates_its_writes_first() {
         // A node owes its peers nothing until all have met.
         cluster
             .wait("all have met", |cluster| async {
-                cluster.execute(1, register("first", "words"), 3).await.provenance.acks == Some((3, 3))
+                cluster.execute(1, register("first", "words"), 3).await.provenance.acks
+                    == Some((3, 3))
             })
             .await;
         granted(cluster.register(1, "last", "words").await);
         cluster.nodes[&1].gossip.stop().await;
         let gone = cluster.nodes.remove(&1).unwrap();
         cluster
-            .wait("it is given up", |cluster| async { cluster.all_down(2, &[1]) && cluster.all_down(3, &[1]) })
+            .wait("it is given up", |cluster| async {
+                cluster.all_down(2, &[1]) && cluster.all_down(3, &[1])
+            })
             .await;
         assert!(cluster.all_say("last", Some("words")).await);
         gone.links.close();
@@ -174,12 +208,16 @@ fn a_restarted_node_takes_the_state_back_before_it_serves() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         cluster.restart(1).await;
         cluster
-            .wait("it serves", |cluster| async { cluster.nodes[&1].gossip.registry.ready(soon()).await.is_ok() })
+            .wait("it serves", |cluster| async {
+                cluster.nodes[&1].gossip.registry.ready(soon()).await.is_ok()
+            })
             .await;
         assert_eq!(cluster.nodes[&1].gossip.status().names, 50);
         granted(cluster.register(1, "after", "owner").await);
         cluster
-            .wait("all agree", |cluster| async { cluster.agree() && cluster.all_say("after", Some("owner")).await })
+            .wait("all agree", |cluster| async {
+                cluster.agree() && cluster.all_say("after", Some("owner")).await
+            })
             .await;
     });
 }
@@ -188,9 +226,15 @@ fn a_restarted_node_takes_the_state_back_before_it_serves() {
 fn the_time_in_which_the_machine_was_suspended_counts() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
-        cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 60_000, credential: None }, 1).await;
+        cluster
+            .execute(1, Action::CreateLease { lease: None, ttl_ms: 60_000, credential: None }, 1)
+            .await;
         cluster.clock.suspended_ms.store(61_000, Ordering::Relaxed);
-        cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 }).await;
+        cluster
+            .wait("the lease ends", |cluster| async {
+                cluster.nodes[&1].gossip.status().leases == 0
+            })
+            .await;
     });
 }
 
@@ -205,10 +249,18 @@ fn the_id_of_a_long_lease_is_freed_in_slices() {
         cluster.cut(&[1, 3]);
         let join = |at| join(&format!("m{at}"), lease.as_ref());
         let gossip = &cluster.nodes[&1].gossip;
-        gossip.registry.batch((0..2_000).map(join).collect(), &CommandOptions::new(soon())).await.unwrap();
+        gossip
+            .registry
+            .batch((0..2_000).map(join).collect(), &CommandOptions::new(soon()))
+            .await
+            .unwrap();
         cluster.wait("the lease ends", |_| async { gossip.status().members == 0 }).await;
-        let hurried = gossip.registry.execute(create.clone(), &CommandOptions::new(Instant::now())).await;
-        assert!(matches!(hurried, Err(quorate_server::internals::CommandFailure::NotApplied(_))), "{hurried:?}");
+        let hurried =
+            gossip.registry.execute(create.clone(), &CommandOptions::new(Instant::now())).await;
+        assert!(
+            matches!(hurried, Err(quorate_server::internals::CommandFailure::NotApplied(_))),
+            "{hurried:?}"
+        );
         assert!(matches!(cluster.execute(1, create, 1).await.value, Outcome::LeaseCreated { .. }));
         assert_eq!(gossip.status().members, 0, "no former entry comes back");
     });
@@ -224,12 +276,22 @@ fn leases_end_and_writes_go_on_while_the_disk_hangs_under_the_clock_mark() {
         test.machine().change_disk(|disk| disk.hangs = true);
         // The mark is due, and has not been passed.
         cluster.clock.ahead_ms.store(40_000, Ordering::Relaxed);
-        cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None }, 1).await;
-        cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 }).await;
+        cluster
+            .execute(1, Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None }, 1)
+            .await;
+        cluster
+            .wait("the lease ends", |cluster| async {
+                cluster.nodes[&1].gossip.status().leases == 0
+            })
+            .await;
         // Now it has been passed.
         cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
         granted(cluster.register(1, "name", "o").await);
-        assert!(began.elapsed() < Duration::from_secs(3) && mark() == before, "{:?}", began.elapsed());
+        assert!(
+            began.elapsed() < Duration::from_secs(3) && mark() == before,
+            "{:?}",
+            began.elapsed()
+        );
 
         test.machine().change_disk(|disk| disk.hangs = false);
         cluster.wait("the write that hung ends", |_| async { mark() != before }).await;
@@ -243,8 +305,12 @@ fn planted_flaws_show_after_a_partition_of_whole_nodes() {
         let forgetful = Cluster::start_in(world_of(&test), 3, flaws).await;
         granted(forgetful.register(1, "gone", "o").await);
         forgetful.wait("all see it", |cluster| cluster.all_say("gone", Some("o"))).await;
-        let stubborn =
-            Cluster::start_in(world_of(&test), 3, GossipFlaws { never_resolve: true, ..GossipFlaws::default() }).await;
+        let stubborn = Cluster::start_in(
+            world_of(&test),
+            3,
+            GossipFlaws { never_resolve: true, ..GossipFlaws::default() },
+        )
+        .await;
         for cluster in [&forgetful, &stubborn] {
             cluster.cut(&[1]);
         }
@@ -257,7 +323,11 @@ fn planted_flaws_show_after_a_partition_of_whole_nodes() {
         stubborn.heal();
         granted(forgetful.register(1, "later", "o").await);
         forgetful.wait("all have caught up", |cluster| cluster.all_say("later", Some("o"))).await;
-        assert_eq!(forgetful.owner(2, "gone").await.as_deref(), Some("o"), "the removal had no effect there");
+        assert_eq!(
+            forgetful.owner(2, "gone").await.as_deref(),
+            Some("o"),
+            "the removal had no effect there"
+        );
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(stubborn.owner(1, "x").await.as_deref(), Some("left"));
         assert_eq!(stubborn.owner(2, "x").await.as_deref(), Some("right"));

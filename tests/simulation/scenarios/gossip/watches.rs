@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId, Outcome, Position,
-    Refusal, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId,
+    Outcome, Position, Refusal, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::gossip::GossipFlaws;
@@ -15,7 +15,9 @@ use test_support::text;
 use test_support::view::{View, kind};
 use tokio::time::Instant;
 
-use crate::clusters::gossip::{Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister};
+use crate::clusters::gossip::{
+    Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister,
+};
 use crate::clusters::register;
 use crate::machines::Process;
 use crate::scenarios::{raft, simulated, world_of};
@@ -40,7 +42,10 @@ async fn changes_until(reader: &mut Reader, last: &str) -> (Vec<Change>, Positio
         assert_ne!(message.event, WatchEvent::Resync);
         let WatchEvent::Change(event) = message.event else { continue };
         changes.extend(Arc::unwrap_or_clone(event).changes);
-        if matches!(changes.last(), Some(Change::Registered { entry, .. }) if name_of(entry) == last) {
+        if matches!(
+            changes.last(),
+            Some(Change::Registered { entry, .. }) if name_of(entry) == last
+        ) {
             return (changes, message.position.unwrap());
         }
     }
@@ -104,7 +109,9 @@ async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
     let request = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: false };
     let mut reader = registry.watch(request, soon()).await.unwrap();
     let [first, second, short]: [LeaseId; 3] = ["first", "second", "short"].map(text);
-    let name = |owner, meta, lease: &LeaseId| Action::register(text("x"), text(owner), text(meta), Some(lease.clone()));
+    let name = |owner, meta, lease: &LeaseId| {
+        Action::register(text("x"), text(owner), text(meta), Some(lease.clone()))
+    };
     let call = CommandOptions::new(soon());
     let execute = async |action| registry.execute(action, &call).await.unwrap().value;
     execute(create_lease(&first, 60_000)).await;
@@ -137,7 +144,8 @@ async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
     while !events.last().is_some_and(|last| last.iter().any(|kind| kind == "left lease_expired")) {
         let WatchEvent::Change(event) = next(&mut reader).await.event else { continue };
         event.changes.iter().for_each(|change| view.apply(change).unwrap());
-        events.extend((!event.changes.is_empty()).then(|| event.changes.iter().map(kind).collect()));
+        events
+            .extend((!event.changes.is_empty()).then(|| event.changes.iter().map(kind).collect()));
     }
     events
 }
@@ -148,8 +156,10 @@ fn a10_the_same_commands_make_the_same_events_in_both_modes() {
         let ap = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
         let cp = raft::start(&test, 1).await;
         let leader = &cp.nodes[&cp.leader().await];
-        let (of_ap, of_cp) =
-            tokio::join!(events_of_commands(&*ap.nodes[&1].gossip.registry), events_of_commands(&*leader.registry));
+        let (of_ap, of_cp) = tokio::join!(
+            events_of_commands(&*ap.nodes[&1].gossip.registry),
+            events_of_commands(&*leader.registry)
+        );
         assert_eq!(of_ap, of_cp);
         assert_eq!(of_ap.len(), 15, "{of_ap:?}");
     });
@@ -165,7 +175,8 @@ async fn resumed(test: &Process, flaws: &[Flaw], from: fn(Position) -> WatchFrom
     for at in 0..5 {
         cluster.execute(1 + at % 2, register(&at.to_string(), "o"), 2).await;
     }
-    let request = WatchRequest { filter: Filter::default(), from: from(after_first), initial: false };
+    let request =
+        WatchRequest { filter: Filter::default(), from: from(after_first), initial: false };
     let registry = FlawedRegistry::ap(cluster.nodes[&1].gossip.registry.clone(), flaws);
     let mut reader = registry.watch(request, soon()).await.unwrap();
     granted(cluster.register(2, "last", "o").await);
@@ -196,9 +207,14 @@ async fn cannot_resume(cluster: &Cluster, node: u64, from: &Position, name: &str
     let mut reader = watch(cluster, node, WatchFrom::Resume(from.clone())).await.unwrap();
     let first = next(&mut reader).await;
     assert_eq!(first.event, WatchEvent::Resync, "{name}");
-    assert!(matches!(next(&mut reader).await.event, WatchEvent::Sure | WatchEvent::Unsure), "{name}");
+    assert!(
+        matches!(next(&mut reader).await.event, WatchEvent::Sure | WatchEvent::Unsure),
+        "{name}"
+    );
     cluster.execute(node, register(name, "o"), 2).await;
-    for mut reader in [reader, watch(cluster, node, WatchFrom::After(first.position.unwrap())).await.unwrap()] {
+    for mut reader in
+        [reader, watch(cluster, node, WatchFrom::After(first.position.unwrap())).await.unwrap()]
+    {
         assert_eq!(changes_until(&mut reader, name).await.0.len(), 1, "{name}");
     }
 }
@@ -219,7 +235,9 @@ fn a10_a_position_of_another_process_or_beyond_the_history_gets_a_resync() {
         cluster.restart(2).await;
         cluster.wait("it has caught up", |cluster| async { cluster.agree() }).await;
         cluster
-            .wait("it serves", |cluster| async { cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok() })
+            .wait("it serves", |cluster| async {
+                cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok()
+            })
             .await;
         cannot_resume(&cluster, 2, &of_two, "a-new-process").await;
         for at in 0..WATCH_HISTORY {
@@ -234,7 +252,8 @@ fn a10_a_watch_continues_a_list_by_the_revision_of_its_answer() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let list = async || {
-            let reply = cluster.query(&cluster.nodes[&1], names(), Consistency::Local).await.unwrap();
+            let reply =
+                cluster.query(&cluster.nodes[&1], names(), Consistency::Local).await.unwrap();
             let Answer::Entries { entries, next: None } = reply.value else { panic!("{reply:?}") };
             (View::from_iter(entries), WatchFrom::After(reply.revision.into()))
         };
@@ -248,7 +267,11 @@ fn a10_a_watch_continues_a_list_by_the_revision_of_its_answer() {
         cluster.execute(1, register("between", "o"), 2).await;
         let mut reader = watch(&cluster, 1, from).await.unwrap();
         granted(cluster.register(2, "last", "o").await);
-        changes_until(&mut reader, "last").await.0.iter().for_each(|change| view.apply(change).unwrap());
+        changes_until(&mut reader, "last")
+            .await
+            .0
+            .iter()
+            .for_each(|change| view.apply(change).unwrap());
         assert_eq!(view, list().await.0);
     });
 }
@@ -258,19 +281,31 @@ fn a10_a_candidate_waits_for_a_name_by_the_revision_of_its_holder() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         cluster.execute(1, register("leader", "a"), 2).await;
-        let Outcome::Refused(Refusal::NameTaken { current }) = cluster.register(2, "leader", "b").await else {
+        let Outcome::Refused(Refusal::NameTaken { current }) =
+            cluster.register(2, "leader", "b").await
+        else {
             panic!()
         };
         let wait = async |node| {
             let filter = Filter { names: vec![text("leader")], ..Filter::default() };
             let from = WatchFrom::After(current.revision.clone().into());
-            cluster.nodes[&node].gossip.registry.watch(WatchRequest { filter, from, initial: false }, soon()).await
+            cluster.nodes[&node]
+                .gossip
+                .registry
+                .watch(WatchRequest { filter, from, initial: false }, soon())
+                .await
         };
         let readers = [wait(1).await.unwrap(), wait(2).await.unwrap()];
         cluster.execute(1, unregister("leader", None), 2).await;
-        assert!(matches!(wait(2).await, Err(WatchFailure::Compacted { .. })), "it would wait for a name that is free");
+        assert!(
+            matches!(wait(2).await, Err(WatchFailure::Compacted { .. })),
+            "it would wait for a name that is free"
+        );
         cluster.execute(2, register("leader", "b"), 2).await;
-        assert!(matches!(wait(2).await, Err(WatchFailure::Compacted { .. })), "it would miss the new holder");
+        assert!(
+            matches!(wait(2).await, Err(WatchFailure::Compacted { .. })),
+            "it would miss the new holder"
+        );
         for mut reader in readers {
             let (changes, _) = changes_until(&mut reader, "leader").await;
             assert_eq!(changes.iter().map(kind).collect::<Vec<_>>(), ["ended given", "registered"]);
@@ -284,7 +319,11 @@ async fn certainty_at_leave(reader: &mut Reader) -> Option<WatchEvent> {
     loop {
         match next(reader).await.event {
             said @ (WatchEvent::Sure | WatchEvent::Unsure) => certainty = Some(said),
-            WatchEvent::Change(event) if matches!(event.changes.last(), Some(Change::Left { .. })) => return certainty,
+            WatchEvent::Change(event)
+                if matches!(event.changes.last(), Some(Change::Left { .. })) =>
+            {
+                return certainty;
+            }
             _ => {}
         }
     }
@@ -337,7 +376,9 @@ fn a_slow_reader_is_disconnected_and_blocks_nothing() {
             }
         }
         let mut overflows = 0;
-        while let Some(message) = tokio::time::timeout(Duration::from_secs(20), slow.next()).await.unwrap() {
+        while let Some(message) =
+            tokio::time::timeout(Duration::from_secs(20), slow.next()).await.unwrap()
+        {
             overflows += usize::from(matches!(message.event, WatchEvent::Overflow));
         }
         assert_eq!(overflows, 1, "it is reported once, and that is the end");
@@ -358,7 +399,8 @@ fn m4_a_watcher_that_the_writer_outruns_gets_a_resync_and_then_the_new_changes()
         let resync = next(&mut reader).await;
         assert_eq!(resync.event, WatchEvent::Resync);
         granted(cluster.register(1, "last", "o").await);
-        let resumed = watch(&cluster, 1, WatchFrom::Resume(resync.position.unwrap())).await.unwrap();
+        let resumed =
+            watch(&cluster, 1, WatchFrom::Resume(resync.position.unwrap())).await.unwrap();
         for mut reader in [reader, resumed] {
             assert_eq!(changes_until(&mut reader, "last").await.0.len(), 1);
         }
@@ -388,7 +430,11 @@ fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
         let winner = granted(cluster.register(1, "x", "first").await);
         tokio::time::sleep(Duration::from_millis(20)).await;
         let loser = granted(cluster.register(2, "x", "second").await);
-        cluster.wait("given up", |cluster| async { cluster.all_down(1, &[2]) && cluster.all_down(2, &[1]) }).await;
+        cluster
+            .wait("given up", |cluster| async {
+                cluster.all_down(1, &[2]) && cluster.all_down(2, &[1])
+            })
+            .await;
         cluster.heal();
         let mut changes = Vec::new();
         while changes.len() < 4 {
@@ -399,7 +445,9 @@ fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
             Change::Registered { entry: loser.clone(), previous: None },
             Change::Ended { entry: loser, reason: EndReason::Conflict { winner: winner.token } },
             Change::Registered { entry: winner, previous: None },
-            Change::Conflict { record: cluster.nodes[&2].gossip.conflicts(None, 10).unwrap().remove(0) },
+            Change::Conflict {
+                record: cluster.nodes[&2].gossip.conflicts(None, 10).unwrap().remove(0),
+            },
         ];
         assert_eq!(changes, expected);
     });

@@ -16,7 +16,8 @@ fn a_batch_is_carried_out_in_order_and_a_refusal_stops_nothing() {
     simulated(async |_, test| {
         let cluster = start(&test, 1).await;
         cluster.leader().await;
-        let unregister = |name: &str| Action::Unregister { name: name.parse().unwrap(), token: None };
+        let unregister =
+            |name: &str| Action::Unregister { name: name.parse().unwrap(), token: None };
         let actions = vec![
             register("x", "a"),
             register("x", "b"),
@@ -34,7 +35,10 @@ fn a_batch_is_carried_out_in_order_and_a_refusal_stops_nothing() {
             Outcome::Refused(Refusal::NotFound) => "not found",
             other => panic!("{other:?}"),
         });
-        assert_eq!(kinds.collect::<Vec<_>>(), ["granted", "taken", "ended", "granted", "not found", "granted"]);
+        assert_eq!(
+            kinds.collect::<Vec<_>>(),
+            ["granted", "taken", "ended", "granted", "not found", "granted"]
+        );
         // Each command that changed something has its own revision.
         assert_eq!(reply.revision, Revision::Cp(4));
     });
@@ -65,7 +69,9 @@ fn callers_that_share_a_log_entry_have_outcomes_and_revisions_of_their_own() {
                         assert_eq!(entry.token, Token::Cp(revision));
                         granted.push(revision);
                     }
-                    Outcome::Refused(Refusal::NameTaken { current }) => assert!(current.token <= Token::Cp(revision)),
+                    Outcome::Refused(Refusal::NameTaken { current }) => {
+                        assert!(current.token <= Token::Cp(revision))
+                    }
                     other => panic!("{other:?}"),
                 }
             }
@@ -98,7 +104,8 @@ fn a_batch_is_applied_as_a_whole_or_not_at_all_when_leaders_change() {
                 while Instant::now() < until {
                     let prefix = format!("r{round}b{}-", sent.len());
                     // Several pieces each.
-                    let actions = (0..LEN).map(|at| with_meta(&format!("{prefix}{at}"), 4_000)).collect();
+                    let actions =
+                        (0..LEN).map(|at| with_meta(&format!("{prefix}{at}"), 4_000)).collect();
                     let result = registry.batch(actions, &command_call(1_500)).await;
                     sent.push((prefix, result.map(|_| ())));
                 }
@@ -117,7 +124,9 @@ fn a_batch_is_applied_as_a_whole_or_not_at_all_when_leaders_change() {
             match result {
                 Ok(()) => assert_eq!(found, LEN, "{prefix} was acknowledged"),
                 Err(CommandFailure::NotApplied(_)) => assert_eq!(found, 0, "{prefix} was refused"),
-                Err(CommandFailure::Unknown(_)) => assert!([0, LEN].contains(&found), "{prefix}: {found}"),
+                Err(CommandFailure::Unknown(_)) => {
+                    assert!([0, LEN].contains(&found), "{prefix}: {found}")
+                }
             }
         }
     });

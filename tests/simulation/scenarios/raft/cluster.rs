@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use quorate_api::{Answer, Consistency, FailureReason, Outcome, Query, Refusal, Revision};
 use quorate_server::internals::flaws::Flaw;
-use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry};
+use quorate_server::internals::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,
+};
 use tokio::time::Instant;
 
 use super::start;
@@ -44,7 +46,13 @@ fn the_cluster_survives_its_leader_which_returns_as_a_follower() {
         assert!(is_granted(&outcome), "{outcome:?}");
         cluster.restart(leader).await;
         for name in ["before", "after"] {
-            assert!(matches!(cluster.whereis(leader, name, Consistency::Linearizable).await, Ok(Some(_))), "{name}");
+            assert!(
+                matches!(
+                    cluster.whereis(leader, name, Consistency::Linearizable).await,
+                    Ok(Some(_))
+                ),
+                "{name}"
+            );
         }
         assert_eq!(cluster.leader().await, cluster.nodes[&leader].status().leader.unwrap());
     });
@@ -55,7 +63,9 @@ fn the_cluster_survives_its_leader_which_returns_as_a_follower() {
 fn says_no(outcome: &Result<Outcome, CommandFailure>) -> bool {
     match outcome {
         Ok(_) => false,
-        Err(CommandFailure::NotApplied(reason)) => matches!(reason, FailureReason::NoLeader | FailureReason::NoQuorum),
+        Err(CommandFailure::NotApplied(reason)) => {
+            matches!(reason, FailureReason::NoLeader | FailureReason::NoQuorum)
+        }
         Err(CommandFailure::Unknown(_)) => true,
     }
 }
@@ -67,14 +77,20 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
     let alone = if with_leader { leader } else { leader % 3 + 1 };
     let majority = (1..=3).filter(|id| *id != alone).collect::<Vec<_>>();
     // So the node has applied the write.
-    assert_eq!(cluster.whereis(alone, "old", Consistency::Linearizable).await, Ok(Some("a".into())));
+    assert_eq!(
+        cluster.whereis(alone, "old", Consistency::Linearizable).await,
+        Ok(Some("a".into()))
+    );
     cluster.cut(&[alone]);
     let mut not_applied = Vec::new();
     for at in 0..6 {
         let began = Instant::now();
         let name = format!("minority-{at}");
-        let outcome =
-            cluster.nodes[&alone].registry.execute(register(&name, "m"), &command_call(1_000)).await.map(|r| r.value);
+        let outcome = cluster.nodes[&alone]
+            .registry
+            .execute(register(&name, "m"), &command_call(1_000))
+            .await
+            .map(|r| r.value);
         assert!(says_no(&outcome), "{outcome:?}");
         assert!(began.elapsed() < Duration::from_millis(1_010), "took {:?}", began.elapsed());
         if let Err(CommandFailure::NotApplied(_)) = outcome {
@@ -82,7 +98,10 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
         }
         let read = cluster.whereis(alone, "old", Consistency::Linearizable).await;
         assert!(
-            matches!(read, Err(FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout)),
+            matches!(
+                read,
+                Err(FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout)
+            ),
             "{read:?}"
         );
     }
@@ -92,15 +111,25 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
     let outcome = cluster.register(alone, "late", "m").await;
     assert_eq!(outcome, Err(CommandFailure::NotApplied(FailureReason::NoQuorum)));
     assert!(began.elapsed() < Duration::from_millis(10), "took {:?}", began.elapsed());
-    assert_eq!(cluster.nodes[&alone].log_extent().last, log_before, "not applied, yet it is in the log");
+    assert_eq!(
+        cluster.nodes[&alone].log_extent().last,
+        log_before,
+        "not applied, yet it is in the log"
+    );
     assert_eq!(cluster.whereis(alone, "old", Consistency::Stale).await, Ok(Some("a".into())));
     let began = Instant::now();
     let registry = &cluster.nodes[&alone].registry;
-    assert_eq!(cluster.whereis(alone, "old", Consistency::Linearizable).await, Err(FailureReason::NoQuorum));
+    assert_eq!(
+        cluster.whereis(alone, "old", Consistency::Linearizable).await,
+        Err(FailureReason::NoQuorum)
+    );
     let keep = KeepAlive { leases: vec!["l".parse().unwrap()], ..KeepAlive::default() };
     let kept = registry.keep_alive(keep, &command_call(2_000)).await;
     assert_eq!(kept.unwrap_err(), CommandFailure::NotApplied(FailureReason::NoQuorum));
-    assert_eq!(registry.ready(Instant::now() + Duration::from_secs(2)).await, Err(FailureReason::NoQuorum));
+    assert_eq!(
+        registry.ready(Instant::now() + Duration::from_secs(2)).await,
+        Err(FailureReason::NoQuorum)
+    );
     // None of the three calls has waited for an answer that cannot come, which would take an
     // election timeout each.
     assert!(began.elapsed() < timing().election_max, "took {:?}", began.elapsed());
@@ -114,7 +143,8 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
     let healed = Instant::now();
     loop {
         match cluster.whereis(alone, "newer", Consistency::Linearizable).await {
-            Err(FailureReason::NoQuorum | FailureReason::NoLeader) if healed.elapsed() < Duration::from_secs(10) => {}
+            Err(FailureReason::NoQuorum | FailureReason::NoLeader)
+                if healed.elapsed() < Duration::from_secs(10) => {}
             found => break assert_eq!(found, Ok(Some("b".into()))),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -149,7 +179,10 @@ fn a_call_that_may_not_be_forwarded_names_the_leader() {
         let registry = &cluster.nodes[&follower].registry;
         let call = CommandOptions { forward: false, ..command_call(2_000) };
         let outcome = registry.execute(register("x", "a"), &call).await.map(|reply| reply.value);
-        assert_eq!(outcome, Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })));
+        assert_eq!(
+            outcome,
+            Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) }))
+        );
         let call = QueryOptions { forward: false, ..query_call(Consistency::Linearizable, 2_000) };
         let query = Query::Whereis { name: "x".parse().unwrap(), token: None };
         let answer = registry.query(query, &call).await.map(|reply| reply.value);
@@ -170,9 +203,15 @@ fn a_read_waits_for_the_requested_revision_or_reports_the_current_one() {
                 min_revision: Some(reply.revision.clone().into()),
                 ..query_call(Consistency::Stale, 2_000)
             };
-            assert!(matches!(node.registry.query(query(), &call).await.unwrap().value, Answer::Entry(_)));
+            assert!(matches!(
+                node.registry.query(query(), &call).await.unwrap().value,
+                Answer::Entry(_)
+            ));
         }
-        let call = QueryOptions { min_revision: Some(Revision::Cp(7).into()), ..query_call(Consistency::Stale, 200) };
+        let call = QueryOptions {
+            min_revision: Some(Revision::Cp(7).into()),
+            ..query_call(Consistency::Stale, 200)
+        };
         let answer = registry.query(query(), &call).await.map(|reply| reply.value);
         assert_eq!(answer, Err(QueryFailure(FailureReason::Behind { applied: Revision::Cp(1) })));
     });
@@ -187,7 +226,10 @@ fn a_restarted_node_does_not_show_an_older_state_than_before() {
         for at in 0..50 {
             assert!(is_granted(&cluster.register(node, &format!("n{at}"), "a").await));
         }
-        assert_eq!(cluster.whereis(node, "n49", Consistency::Linearizable).await, Ok(Some("a".into())));
+        assert_eq!(
+            cluster.whereis(node, "n49", Consistency::Linearizable).await,
+            Ok(Some("a".into()))
+        );
         cluster.stop(node).await;
         cluster.restart(node).await;
         loop {

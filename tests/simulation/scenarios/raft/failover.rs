@@ -106,9 +106,17 @@ fn one_follower_that_suspects_the_leader_cannot_depose_it() {
         let deceive = async |follower: u64| {
             let impostor = cluster.impostor(leader).await;
             impostor.set_own_info(NodeInfo { peer: "127.0.0.1:9".into(), ..NodeInfo::default() });
-            let mut link = impostor.dial(follower, &cluster.address(follower), Purpose::Heartbeat).await.unwrap();
+            let mut link = impostor
+                .dial(follower, &cluster.address(follower), Purpose::Heartbeat)
+                .await
+                .unwrap();
             let vote = Vote::new_committed(term, leader);
-            let beat = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            let beat = AppendEntriesRequest {
+                vote,
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
             link.writer.send(&rpc::encode_append(&beat)).await.unwrap();
             let answer = rpc::decode_response(&link.reader.recv().await.unwrap()).unwrap();
             assert!(matches!(answer, RaftResponse::Append(_)));

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, NodeId, Outcome, Refusal,
-    Token,
+    Action, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, NodeId,
+    Outcome, Refusal, Token,
 };
 use quorate_server::internals::flaws::Flaw;
-use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step};
+use quorate_server::internals::raft::{
+    Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step,
+};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
 use tokio::time::Instant;
 
@@ -67,7 +69,12 @@ fn a_lease_is_kept_alive_through_any_node_and_its_entries_end_when_keep_alives_s
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         cluster.leader().await;
-        let made = execute(&cluster, 1, Action::CreateLease { lease: None, ttl_ms: 1_500, credential: None }).await;
+        let made = execute(
+            &cluster,
+            1,
+            Action::CreateLease { lease: None, ttl_ms: 1_500, credential: None },
+        )
+        .await;
         let Outcome::LeaseCreated { lease, ttl_ms: 1_500 } = made else { panic!("{made:?}") };
         let lease = lease.to_string();
         let granted = execute(&cluster, 2, register("x", "a", &lease, Condition::Free)).await;
@@ -93,7 +100,11 @@ fn keeping_many_leases_alive_writes_nothing_to_the_log() {
         let leader = cluster.leader().await;
         let leases = (0..200).map(|at| id(&format!("l{at}"))).collect::<Vec<_>>();
         for lease in &leases {
-            let action = Action::CreateLease { lease: Some(lease.clone()), ttl_ms: 60_000, credential: None };
+            let action = Action::CreateLease {
+                lease: Some(lease.clone()),
+                ttl_ms: 60_000,
+                credential: None,
+            };
             assert!(matches!(execute(&cluster, 1, action).await, Outcome::LeaseCreated { .. }));
         }
         let before = cluster.nodes[&leader].log_extent().last;
@@ -101,14 +112,17 @@ fn keeping_many_leases_alive_writes_nothing_to_the_log() {
             let bulk = KeepAlive { leases: leases.clone(), ..KeepAlive::default() };
             let kept = keep_all(&cluster, node, bulk).await.unwrap();
             assert!(
-                kept.iter().all(|kept| matches!(kept, Ok(KeepAliveReply { expires_in_ms: 60_000, .. }))),
+                kept.iter()
+                    .all(|kept| matches!(kept, Ok(KeepAliveReply { expires_in_ms: 60_000, .. }))),
                 "{kept:?}"
             );
             let mut singly = tokio::task::JoinSet::new();
             for lease in leases.clone() {
                 let registry = cluster.nodes[&node].registry.clone();
                 let keep = KeepAlive { leases: vec![lease], ..KeepAlive::default() };
-                singly.spawn(async move { registry.keep_alive(keep, &command_call(10_000)).await.unwrap().value });
+                singly.spawn(async move {
+                    registry.keep_alive(keep, &command_call(10_000)).await.unwrap().value
+                });
             }
             assert!(singly.join_all().await.iter().all(|kept| kept[0].is_ok()));
         }
@@ -129,7 +143,10 @@ fn a_new_leader_restarts_every_ttl_and_ends_abandoned_leases() {
         let other = leader % 3 + 1;
         let began = Instant::now();
         while holder(&cluster, other, "left").await.is_some() {
-            assert!(began.elapsed() < Duration::from_millis(TTL_MS + 2_000), "a dead lease lives on");
+            assert!(
+                began.elapsed() < Duration::from_millis(TTL_MS + 2_000),
+                "a dead lease lives on"
+            );
             let kept = surely_keep(&cluster, other, "k").await;
             assert!(kept.is_ok(), "ended early: {kept:?}");
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -153,7 +170,8 @@ fn a_new_leader_writes_nothing_about_leases_to_the_log() {
         let leader = cluster.leader().await;
         // This linearizable read waits for the leader's own first entry.
         assert!(status(&cluster, leader, "left").await.unwrap().expires_in_ms > 50_000);
-        let log = || (cluster.nodes[&leader].status().term, cluster.nodes[&leader].log_extent().last);
+        let log =
+            || (cluster.nodes[&leader].status().term, cluster.nodes[&leader].log_extent().last);
         let before = log();
         assert!(surely_keep(&cluster, leader, "kept").await.is_ok());
         // Long enough for a leader that would write its timers down once a second.
@@ -188,12 +206,18 @@ fn a_holder_finds_a_takeover_at_any_node_and_nobody_else_renews_its_lease() {
         let cluster = start(&test, 3).await;
         cluster.leader().await;
         let alice = || Some("alice".parse::<CredentialName>().unwrap());
-        execute(&cluster, 1, Action::CreateLease { lease: Some(id("l")), ttl_ms: 60_000, credential: alice() }).await;
+        execute(
+            &cluster,
+            1,
+            Action::CreateLease { lease: Some(id("l")), ttl_ms: 60_000, credential: alice() },
+        )
+        .await;
         execute(&cluster, 1, create("m", 60_000)).await;
         execute(&cluster, 1, register("x", "a", "l", Condition::Free)).await;
         execute(&cluster, 2, register("x", "b", "m", Condition::Takeover)).await;
         let keep_alive = |by: Option<CredentialName>, tokens: Vec<Token>| {
-            let keep = KeepAlive { leases: vec![id("l"), id("m")], tokens, by, ..KeepAlive::default() };
+            let keep =
+                KeepAlive { leases: vec![id("l"), id("m")], tokens, by, ..KeepAlive::default() };
             keep_all(&cluster, 3, keep)
         };
         let foreign = keep_alive(Some("bob".parse().unwrap()), Vec::new()).await.unwrap();
@@ -216,7 +240,8 @@ fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() {
         let deposed = leader % 3 + 1;
         cluster.stop(deposed).await;
         let links = cluster.stranger(deposed).await;
-        let addresses = (1..=3).map(|node| (node, cluster.address(node))).collect::<BTreeMap<_, _>>();
+        let addresses =
+            (1..=3).map(|node| (node, cluster.address(node))).collect::<BTreeMap<_, _>>();
         let contacts = Arc::new(Contacts::default());
         let forwarder = Forwarder::new(links, contacts, move |node| addresses.get(&node).cloned());
         let until = Instant::now() + Duration::from_secs(10);
@@ -235,21 +260,36 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
         let cluster = start(&test, 3).await;
         let node = cluster.leader().await % 3 + 1;
         let alice = || Some("alice".parse::<CredentialName>().unwrap());
-        execute(&cluster, node, Action::CreateLease { lease: Some(id("l")), ttl_ms: 60_000, credential: alice() })
-            .await;
+        execute(
+            &cluster,
+            node,
+            Action::CreateLease { lease: Some(id("l")), ttl_ms: 60_000, credential: alice() },
+        )
+        .await;
         let registry = &cluster.nodes[&node].registry;
         let call = |by| CommandOptions { by, ..command_call(10_000) };
         let bind = || register("x", "a", "l", Condition::Free);
         let bob = call(Some("bob".parse().unwrap()));
-        assert_eq!(registry.execute(bind(), &bob).await.unwrap().value, Outcome::Refused(Refusal::LeaseForeign));
-        assert_eq!(registry.batch(vec![bind()], &bob).await.unwrap().value, [Outcome::Refused(Refusal::LeaseForeign)]);
-        assert!(matches!(registry.execute(bind(), &call(alice())).await.unwrap().value, Outcome::Granted { .. }));
+        assert_eq!(
+            registry.execute(bind(), &bob).await.unwrap().value,
+            Outcome::Refused(Refusal::LeaseForeign)
+        );
+        assert_eq!(
+            registry.batch(vec![bind()], &bob).await.unwrap().value,
+            [Outcome::Refused(Refusal::LeaseForeign)]
+        );
+        assert!(matches!(
+            registry.execute(bind(), &call(alice())).await.unwrap().value,
+            Outcome::Granted { .. }
+        ));
     });
 }
 
 /// Returns how a leader that has just been cut off answers a keep-alive.
 async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, CommandFailure> {
-    let flawed = |config: &mut RaftConfig| config.flaws = [Flaw::KeepAliveWithoutRound].into_iter().collect();
+    let flawed = |config: &mut RaftConfig| {
+        config.flaws = [Flaw::KeepAliveWithoutRound].into_iter().collect()
+    };
     let sound = |_: &mut RaftConfig| {};
     let cluster = start_tuned(test, 3, if is_flawed { flawed } else { sound }).await;
     let leader = cluster.leader().await;
@@ -259,14 +299,18 @@ async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, Com
     let registry = cluster.nodes[&leader].registry.clone();
     let asked = KeepAlive { leases: vec![id("l")], ..KeepAlive::default() };
     // At once: later the leader knows that it is alone.
-    registry.keep_alive(asked, &command_call(2_000)).await.map(|reply| reply.value.into_iter().next().unwrap())
+    registry
+        .keep_alive(asked, &command_call(2_000))
+        .await
+        .map(|reply| reply.value.into_iter().next().unwrap())
 }
 
 #[test]
 fn a_leader_that_is_cut_off_keeps_no_lease_alive() {
     simulated(async |_, test| match cut_off(&test, false).await {
         Err(
-            CommandFailure::NotApplied(FailureReason::NoLeader | FailureReason::NoQuorum) | CommandFailure::Unknown(_),
+            CommandFailure::NotApplied(FailureReason::NoLeader | FailureReason::NoQuorum)
+            | CommandFailure::Unknown(_),
         ) => {}
         other => panic!("{other:?}"),
     });
@@ -284,8 +328,14 @@ fn the_planted_early_expiry_ends_a_lease_early() {
     simulated(async |_, test| {
         let cluster = start(&test, 1).await;
         cluster.leader().await;
-        let created = cluster.flawed(1, &[Flaw::EarlyExpiry]).execute(create("l", 20_000), &command_call(10_000)).await;
-        assert_eq!(created.unwrap().value, Outcome::LeaseCreated { lease: id("l"), ttl_ms: 20_000 });
+        let created = cluster
+            .flawed(1, &[Flaw::EarlyExpiry])
+            .execute(create("l", 20_000), &command_call(10_000))
+            .await;
+        assert_eq!(
+            created.unwrap().value,
+            Outcome::LeaseCreated { lease: id("l"), ttl_ms: 20_000 }
+        );
         assert!(keep(&cluster, 1, "l").await.unwrap().is_ok());
         let status = status(&cluster, 1, "l").await.unwrap();
         assert!(status.expires_in_ms <= 10_000, "{status:?}");

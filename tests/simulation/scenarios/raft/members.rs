@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
 use quorate_server::internals::raft::{ClusterMember, RaftConfig};
-use quorate_server::internals::{ChangeRefusal, CommandFailure, MembershipChange, MembershipOutcome};
+use quorate_server::internals::{
+    ChangeRefusal, CommandFailure, MembershipChange, MembershipOutcome,
+};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
-use crate::clusters::raft::{ChangeResult, Cluster, addition, change, change_members, command_call};
+use crate::clusters::raft::{
+    ChangeResult, Cluster, addition, change, change_members, command_call,
+};
 use crate::scenarios::simulated;
 
 fn voters(cluster: &Cluster, at: NodeId) -> BTreeSet<NodeId> {
@@ -47,27 +51,51 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
         cluster.register(leader, "before", "a").await.unwrap();
 
         let peer = cluster.newcomer(4).await;
-        let member = |role, now| Ok(Ok(MembershipOutcome::Member { node: 4, peer: peer.clone(), role, now }));
-        assert_eq!(change(&cluster, follower, addition(4, &peer)).await, member(Role::Learner, true));
-        assert_eq!(change(&cluster, leader, addition(4, &peer)).await, member(Role::Learner, false));
-        let same_name =
-            MembershipChange::Add { member: ClusterMember { name: "node-4".into(), ..ClusterMember::new("h:9") } };
+        let member = |role, now| {
+            Ok(Ok(MembershipOutcome::Member { node: 4, peer: peer.clone(), role, now }))
+        };
+        assert_eq!(
+            change(&cluster, follower, addition(4, &peer)).await,
+            member(Role::Learner, true)
+        );
+        assert_eq!(
+            change(&cluster, leader, addition(4, &peer)).await,
+            member(Role::Learner, false)
+        );
+        let same_name = MembershipChange::Add {
+            member: ClusterMember { name: "node-4".into(), ..ClusterMember::new("h:9") },
+        };
         for taken in [same_name, addition(5, &peer)] {
-            assert!(matches!(change(&cluster, follower, taken).await, Ok(Err(ChangeRefusal::Unfit { .. }))));
+            assert!(matches!(
+                change(&cluster, follower, taken).await,
+                Ok(Err(ChangeRefusal::Unfit { .. }))
+            ));
         }
         let unknown = Ok(Err(ChangeRefusal::Unknown { node: 7 }));
-        assert_eq!(change(&cluster, follower, MembershipChange::Promote { node: 7 }).await, unknown);
+        assert_eq!(
+            change(&cluster, follower, MembershipChange::Promote { node: 7 }).await,
+            unknown
+        );
         assert_eq!(change(&cluster, follower, MembershipChange::Remove { node: 7 }).await, unknown);
         assert_eq!(
             change_members(&cluster, follower, MembershipChange::Promote { node: 4 }).await,
             member(Role::Voter, true)
         );
-        assert_eq!(change(&cluster, leader, MembershipChange::Promote { node: 4 }).await, member(Role::Voter, false));
+        assert_eq!(
+            change(&cluster, leader, MembershipChange::Promote { node: 4 }).await,
+            member(Role::Voter, false)
+        );
         // The new node is like any other: it answers, and knows who leads.
-        assert_eq!(cluster.whereis(4, "before", Consistency::Linearizable).await, Ok(Some("a".into())));
+        assert_eq!(
+            cluster.whereis(4, "before", Consistency::Linearizable).await,
+            Ok(Some("a".into()))
+        );
         assert_eq!(voters(&cluster, 4), [1, 2, 3, 4].into());
 
-        assert_eq!(change(&cluster, 4, MembershipChange::Remove { node: follower }).await, removed(follower, true));
+        assert_eq!(
+            change(&cluster, 4, MembershipChange::Remove { node: follower }).await,
+            removed(follower, true)
+        );
         assert_eq!(
             change(&cluster, leader, MembershipChange::Remove { node: follower }).await,
             removed(follower, false)
@@ -76,10 +104,17 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
         assert_eq!(change(&cluster, 4, MembershipChange::Promote { node: follower }).await, gone);
 
         // A node that has only a snapshot, and not the log before it, knows as well.
-        let rest = [1, 2, 3, 4].into_iter().filter(|node| *node != follower).collect::<Vec<NodeId>>();
+        let rest =
+            [1, 2, 3, 4].into_iter().filter(|node| *node != follower).collect::<Vec<NodeId>>();
         for node in &rest {
-            assert_eq!(cluster.whereis(*node, "before", Consistency::Linearizable).await, Ok(Some("a".into())));
-            cluster.nodes[node].take_snapshot(Instant::now() + Duration::from_secs(20)).await.unwrap();
+            assert_eq!(
+                cluster.whereis(*node, "before", Consistency::Linearizable).await,
+                Ok(Some("a".into()))
+            );
+            cluster.nodes[node]
+                .take_snapshot(Instant::now() + Duration::from_secs(20))
+                .await
+                .unwrap();
         }
         cluster.stop(follower).await;
         for node in &rest {
@@ -91,8 +126,10 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
         let again = change_members(&cluster, rest[0], addition(follower, "127.0.0.1:9")).await;
         assert!(matches!(again, Ok(Ok(MembershipOutcome::Member { node: 5, .. }))), "{again:?}");
         for node in rest {
-            until("a restarted node knows who was removed", || removed_nodes(&cluster, node) == [follower].into())
-                .await;
+            until("a restarted node knows who was removed", || {
+                removed_nodes(&cluster, node) == [follower].into()
+            })
+            .await;
         }
     });
 }
@@ -106,8 +143,14 @@ fn a_follower_does_not_forward_the_removal_of_another_node() {
         let victim = (leader + 1) % 3 + 1;
         let remove = MembershipChange::Remove { node: victim };
         let reply = cluster.nodes[&follower].registry.change(remove, &command_call(8_000)).await;
-        assert_eq!(reply, Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })));
-        assert_eq!((removed_nodes(&cluster, leader), voters(&cluster, leader)), ([].into(), [1, 2, 3].into()));
+        assert_eq!(
+            reply,
+            Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) }))
+        );
+        assert_eq!(
+            (removed_nodes(&cluster, leader), voters(&cluster, leader)),
+            ([].into(), [1, 2, 3].into())
+        );
     });
 }
 
@@ -123,14 +166,24 @@ fn a_change_that_would_lose_the_majority_is_refused_but_a_dead_node_can_be_remov
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         let outcome = change_members(&cluster, live, MembershipChange::Remove { node: live }).await;
         assert_eq!(outcome, Ok(Err(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 })));
-        let outcome = change_members(&cluster, live, MembershipChange::Lead { node: Some(live) }).await;
+        let outcome =
+            change_members(&cluster, live, MembershipChange::Lead { node: Some(live) }).await;
         assert_eq!(outcome, Ok(Ok(MembershipOutcome::Leads { node: live })));
-        assert_eq!(change_members(&cluster, live, MembershipChange::Remove { node: dead }).await, removed(dead, true));
+        assert_eq!(
+            change_members(&cluster, live, MembershipChange::Remove { node: dead }).await,
+            removed(dead, true)
+        );
         let newcomer = cluster.newcomer(4).await;
         change_members(&cluster, leader, addition(4, &newcomer)).await.unwrap().unwrap();
-        change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await.unwrap().unwrap();
+        change_members(&cluster, leader, MembershipChange::Promote { node: 4 })
+            .await
+            .unwrap()
+            .unwrap();
         for node in [4, leader] {
-            assert_eq!(change_members(&cluster, live, MembershipChange::Remove { node }).await, removed(node, true));
+            assert_eq!(
+                change_members(&cluster, live, MembershipChange::Remove { node }).await,
+                removed(node, true)
+            );
         }
         let last = change_members(&cluster, live, MembershipChange::Remove { node: live }).await;
         assert_eq!(last, Ok(Err(ChangeRefusal::QuorumAtRisk { voters: 0, in_reach: 0 })));
@@ -145,18 +198,28 @@ fn leadership_moves_to_the_chosen_node_and_a_removed_leader_hands_over_first() {
         let leader = cluster.leader().await;
         let successor = leader % 3 + 1;
         let third = (leader + 1) % 3 + 1;
-        let asked = change_members(&cluster, third, MembershipChange::Lead { node: Some(successor) }).await;
+        let asked =
+            change_members(&cluster, third, MembershipChange::Lead { node: Some(successor) }).await;
         assert_eq!(asked, Ok(Ok(MembershipOutcome::Leads { node: successor })));
         assert_eq!(cluster.leader().await, successor);
-        let asked = change_members(&cluster, successor, MembershipChange::Lead { node: None }).await;
-        assert!(matches!(asked, Ok(Ok(MembershipOutcome::Leads { node })) if node != successor), "{asked:?}");
+        let asked =
+            change_members(&cluster, successor, MembershipChange::Lead { node: None }).await;
+        assert!(
+            matches!(asked, Ok(Ok(MembershipOutcome::Leads { node })) if node != successor),
+            "{asked:?}"
+        );
 
         let leader = cluster.leader().await;
-        let outcome = change_members(&cluster, leader, MembershipChange::Remove { node: leader }).await;
-        assert!(matches!(outcome, Ok(Ok(MembershipOutcome::Removed { .. })) | Err(_)), "{outcome:?}");
+        let outcome =
+            change_members(&cluster, leader, MembershipChange::Remove { node: leader }).await;
+        assert!(
+            matches!(outcome, Ok(Ok(MembershipOutcome::Removed { .. })) | Err(_)),
+            "{outcome:?}"
+        );
         let others = (1..=3).filter(|node| *node != leader).collect::<Vec<_>>();
         for node in &others {
-            until("the leader is removed", || removed_nodes(&cluster, *node) == [leader].into()).await;
+            until("the leader is removed", || removed_nodes(&cluster, *node) == [leader].into())
+                .await;
         }
         assert!(others.contains(&cluster.leader_among(&others).await));
         assert!(cluster.register(others[0], "after", "a").await.is_ok());
@@ -181,7 +244,10 @@ fn concurrent_changes_through_all_nodes_are_serialised() {
             .zip([1, 2, 3, 2])
             .map(|((_, wanted), through)| change_members(&cluster, through, wanted.clone()));
         for outcome in futures_util::future::join_all(calls).await {
-            assert!(matches!(outcome, Ok(Ok(MembershipOutcome::Member { role: Role::Learner, .. }))), "{outcome:?}");
+            assert!(
+                matches!(outcome, Ok(Ok(MembershipOutcome::Member { role: Role::Learner, .. }))),
+                "{outcome:?}"
+            );
         }
         let calls = [
             (1, MembershipChange::Promote { node: 4 }),
@@ -189,13 +255,15 @@ fn concurrent_changes_through_all_nodes_are_serialised() {
             (3, MembershipChange::Remove { node: 6 }),
             (1, MembershipChange::Lead { node: Some(2) }),
         ];
-        let calls = calls.into_iter().map(|(through, wanted)| change_members(&cluster, through, wanted));
+        let calls =
+            calls.into_iter().map(|(through, wanted)| change_members(&cluster, through, wanted));
         for outcome in futures_util::future::join_all(calls).await {
             assert!(matches!(outcome, Ok(Ok(_))), "{outcome:?}");
         }
         for node in 1..=5 {
             until("all changes are made", || {
-                voters(&cluster, node) == [1, 2, 3, 4, 5].into() && removed_nodes(&cluster, node) == [6].into()
+                voters(&cluster, node) == [1, 2, 3, 4, 5].into()
+                    && removed_nodes(&cluster, node) == [6].into()
             })
             .await;
         }
@@ -212,7 +280,9 @@ fn the_next_leader_finishes_an_interrupted_change() {
             let victim = others[2];
             let registry = cluster.nodes[&leader].registry.clone();
             let asked = tokio::spawn(async move {
-                registry.change(MembershipChange::Remove { node: victim }, &command_call(5_000)).await
+                registry
+                    .change(MembershipChange::Remove { node: victim }, &command_call(5_000))
+                    .await
             });
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             cluster.cut(&[leader]);
@@ -233,9 +303,13 @@ fn the_next_leader_finishes_an_interrupted_change() {
             .await;
             // The node that was cut off does not claim what it cannot know.
             if let Ok(Ok(Ok(MembershipOutcome::Removed { .. }))) = asked.await {
-                until("what was acknowledged is so", || removed_nodes(&cluster, next) == [victim].into()).await;
+                until("what was acknowledged is so", || {
+                    removed_nodes(&cluster, next) == [victim].into()
+                })
+                .await;
             }
-            let outcome = change_members(&cluster, next, MembershipChange::Remove { node: victim }).await;
+            let outcome =
+                change_members(&cluster, next, MembershipChange::Remove { node: victim }).await;
             assert!(matches!(outcome, Ok(Ok(MembershipOutcome::Removed { .. }))), "{outcome:?}");
         }
     });

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Change, Consistency, Entry, FailureReason, Filter, Holder, NodeId, Outcome, Page, Query, Revision,
-    Token, WatchEvent, WatchFrom, WatchRequest,
+    Action, Answer, Change, Consistency, Entry, FailureReason, Filter, Holder, NodeId, Outcome,
+    Page, Query, Revision, Token, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_server::internals::raft::{RaftNode, RaftRegistry};
 use quorate_server::internals::{CommandFailure, Registry};
@@ -50,7 +50,11 @@ async fn all_names(node: &RaftNode) -> BTreeSet<String> {
 /// Names that were sent, each with its token or the reason why there is none.
 type WriteResults = Vec<(String, Result<u64, CommandFailure>)>;
 
-async fn write_for_a_while(registry: Arc<RaftRegistry>, id: NodeId, until: Instant) -> WriteResults {
+async fn write_for_a_while(
+    registry: Arc<RaftRegistry>,
+    id: NodeId,
+    until: Instant,
+) -> WriteResults {
     let mut results = Vec::new();
     while Instant::now() < until {
         let name = format!("w{id}-{:05}", results.len());
@@ -116,7 +120,9 @@ fn reported_outcomes_are_true_while_leaders_are_cut_off() {
                     counts[1] += 1;
                     assert!(!found.contains(name), "{name} was called not applied");
                 }
-                Err(CommandFailure::Unknown(FailureReason::Timeout | FailureReason::NoLeader)) => counts[2] += 1,
+                Err(CommandFailure::Unknown(FailureReason::Timeout | FailureReason::NoLeader)) => {
+                    counts[2] += 1
+                }
                 // An unknown outcome can happen without a bug.
                 Err(CommandFailure::Unknown(reason)) => panic!("{name}: {reason:?}"),
             }
@@ -144,15 +150,24 @@ fn a_cut_off_leaders_read_is_never_older_than_a_write_acknowledged_elsewhere() {
         while cut_at.elapsed() < timing().election_max * 6 {
             let wanted = acknowledged.clone().unwrap_or_else(|| "before".to_owned());
             let query = Query::Whereis { name: wanted.parse().unwrap(), token: None };
-            match cluster.nodes[&old].registry.query(query, &query_call(Consistency::Linearizable, 50)).await {
+            match cluster.nodes[&old]
+                .registry
+                .query(query, &query_call(Consistency::Linearizable, 50))
+                .await
+            {
                 Ok(reply) => {
-                    assert!(matches!(reply.value, Answer::Entry(_)), "{wanted} was acknowledged, and is not found");
+                    assert!(
+                        matches!(reply.value, Answer::Entry(_)),
+                        "{wanted} was acknowledged, and is not found"
+                    );
                     answered += 1;
                 }
                 Err(_) => {
                     let name = format!("n{}", cut_at.elapsed().as_millis());
                     let registry = &cluster.nodes[&majority[0]].registry;
-                    if let Ok(reply) = registry.execute(register(&name, "b"), &command_call(200)).await {
+                    if let Ok(reply) =
+                        registry.execute(register(&name, "b"), &command_call(200)).await
+                    {
                         assert!(matches!(reply.value, Outcome::Granted { .. }));
                         acknowledged = Some(name);
                     }
@@ -160,10 +175,16 @@ fn a_cut_off_leaders_read_is_never_older_than_a_write_acknowledged_elsewhere() {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert!(acknowledged.is_some(), "the majority wrote nothing; the old leader answered {answered} times");
+        assert!(
+            acknowledged.is_some(),
+            "the majority wrote nothing; the old leader answered {answered} times"
+        );
         let late = whereis(&cluster.nodes[&old], "before", Consistency::Linearizable).await;
         assert!(
-            matches!(late, Err(FailureReason::NoQuorum | FailureReason::NoLeader | FailureReason::Timeout)),
+            matches!(
+                late,
+                Err(FailureReason::NoQuorum | FailureReason::NoLeader | FailureReason::Timeout)
+            ),
             "{late:?}"
         );
     });
@@ -183,7 +204,9 @@ fn a_list_and_the_watch_from_its_first_pages_revision_make_the_state() {
         let registry = cluster.nodes[&1].registry.clone();
         let writing = tokio::spawn(async move {
             for at in 0..60 {
-                for action in [unregister(&format!("gone{at:02}")), register(&format!("new{at:02}"), "a")] {
+                for action in
+                    [unregister(&format!("gone{at:02}")), register(&format!("new{at:02}"), "a")]
+                {
                     registry.execute(action, &command_call(20_000)).await.unwrap();
                 }
             }
@@ -208,11 +231,16 @@ fn a_list_and_the_watch_from_its_first_pages_revision_make_the_state() {
         let watch = WatchRequest { filter: Filter::default(), from, initial: false };
         let deadline = Instant::now() + Duration::from_secs(20);
         let mut watch = cluster.nodes[&2].registry.watch(watch, deadline).await.unwrap();
-        assert!(matches!(watch.next().await.unwrap().event, WatchEvent::Progress { .. }), "where it begins");
+        assert!(
+            matches!(watch.next().await.unwrap().event, WatchEvent::Progress { .. }),
+            "where it begins"
+        );
         let mut state = state.into_keys().collect::<BTreeSet<_>>();
         for due in first.unwrap() + 1..=last {
             let message = watch.next().await.unwrap();
-            let WatchEvent::Change(event) = message.event else { panic!("{message:?} where {due} was due") };
+            let WatchEvent::Change(event) = message.event else {
+                panic!("{message:?} where {due} was due")
+            };
             assert_eq!(event.revision, Revision::Cp(due));
             for change in Arc::unwrap_or_clone(event).changes {
                 match &change {
@@ -248,7 +276,9 @@ fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
         cluster.cut(&[former]);
         // The leader does not know yet that it is alone, and appends the command.
         let registry = cluster.nodes[&former].registry.clone();
-        let writing = tokio::spawn(async move { registry.execute(register("late", "a"), &command_call(60_000)).await });
+        let writing = tokio::spawn(async move {
+            registry.execute(register("late", "a"), &command_call(60_000)).await
+        });
         let leader = cluster.leader_among(&others).await;
         let last = extent(former).last;
         assert!(last > before, "nothing is under way");
@@ -266,7 +296,11 @@ fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
         assert!(matches!(outcome, Err(CommandFailure::Unknown(_))), "{outcome:?}");
         // The write ends when the snapshot is accepted, and the log is purged once it is installed.
         while extent(former).purged <= last {
-            assert!(began.elapsed() < Duration::from_secs(40), "it was sent the log: {:?}", extent(former));
+            assert!(
+                began.elapsed() < Duration::from_secs(40),
+                "it was sent the log: {:?}",
+                extent(former)
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         for (name, owner) in [("n299", Some("a".to_owned())), ("late", None)] {

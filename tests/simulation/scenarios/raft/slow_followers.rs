@@ -73,7 +73,11 @@ fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_the_lo
             assert!(written < 300, "the log is not purged: {:?}", leader.log_extent());
             // The same names each time. Two such entries are too long for one message.
             let fill = |at: u64| with_meta(&format!("n{at}"), 16_000);
-            leader.registry.batch((0..44).map(fill).collect(), &command_call(20_000)).await.unwrap();
+            leader
+                .registry
+                .batch((0..44).map(fill).collect(), &command_call(20_000))
+                .await
+                .unwrap();
             // A write takes next to no simulated time. The follower needs 700 ms for each.
             tokio::time::sleep(Duration::from_millis(200)).await;
             if written % 5 == 0 {
@@ -111,7 +115,10 @@ fn a_deposed_leader_resumes_its_postponed_purge() {
         assert!(cluster.nodes[&2].log_extent().purged.is_some(), "a purge is due");
         assert_eq!(deposed.log_extent().purged, None, "the purge waits for the slow follower");
 
-        change_members(&cluster, 1, MembershipChange::Lead { node: Some(2) }).await.unwrap().unwrap();
+        change_members(&cluster, 1, MembershipChange::Lead { node: Some(2) })
+            .await
+            .unwrap()
+            .unwrap();
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert!(deposed.log_extent().purged.is_some(), "{:?}", deposed.log_extent());
     });

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Condition, FailureReason, Filter, NodeId, Outcome, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
+    Action, Condition, FailureReason, Filter, NodeId, Outcome, Reply, Revision, WatchEvent,
+    WatchFrom, WatchRequest,
 };
 use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::raft::RaftConfig;
@@ -64,7 +65,10 @@ fn the_initial_state_and_later_changes_are_consistent_under_writes() {
             }
         };
         assert!(order.is_sorted() && order.len() == state.len());
-        assert!(state.values().all(|entry| number(&entry.revision) <= synced), "newer than its position");
+        assert!(
+            state.values().all(|entry| number(&entry.revision) <= synced),
+            "newer than its position"
+        );
         writing.await.unwrap();
         let last = revision(&cluster.nodes[&1]).await;
         assert!(last > synced);
@@ -126,16 +130,28 @@ fn retained_compacted_and_future_positions_are_distinguished() {
         }
         let node = &cluster.nodes[&1];
         let after = |revision| begin(node, WatchFrom::After(Revision::Cp(revision).into()), false);
-        assert_eq!(after(49).await.err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
+        assert_eq!(
+            after(49).await.err(),
+            Some(WatchFailure::Compacted { oldest: Revision::Cp(50) })
+        );
         let mut kept = after(50).await.unwrap();
         let received = next_news(&mut kept).await;
-        assert!(matches!(&received, WatchEvent::Change(event) if event.revision == Revision::Cp(51)), "{received:?}");
+        assert!(
+            matches!(&received, WatchEvent::Change(event) if event.revision == Revision::Cp(51)),
+            "{received:?}"
+        );
         let mut gone = begin(node, WatchFrom::Resume(Revision::Cp(3).into()), false).await.unwrap();
         let message = next(&mut gone).await.unwrap();
-        assert_eq!((message.event, number(&message.position.unwrap().revision)), (WatchEvent::Resync, 100));
+        assert_eq!(
+            (message.event, number(&message.position.unwrap().revision)),
+            (WatchEvent::Resync, 100)
+        );
 
         // The cluster has never been there, so the revision is another cluster's.
-        assert_eq!(after(101).await.err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
+        assert_eq!(
+            after(101).await.err(),
+            Some(WatchFailure::Compacted { oldest: Revision::Cp(50) })
+        );
     });
 }
 
@@ -146,18 +162,34 @@ fn c10_a_node_that_lags_does_not_take_a_position_for_another_clusters() {
         let leader = cluster.leader().await;
         let cut = leader % 3 + 1;
         cluster.cut(&[cut]);
-        let ahead =
-            cluster.nodes[&leader].registry.execute(register("n", "a"), &command_call(20_000)).await.unwrap().revision;
-        let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::After(ahead.into()), initial: false };
-        let early = cluster.nodes[&cut].registry.watch(watch, Instant::now() + Duration::from_millis(200)).await;
-        assert_eq!(early.err(), Some(WatchFailure::Failed(FailureReason::Behind { applied: Revision::Cp(0) })));
+        let ahead = cluster.nodes[&leader]
+            .registry
+            .execute(register("n", "a"), &command_call(20_000))
+            .await
+            .unwrap()
+            .revision;
+        let watch = WatchRequest {
+            filter: Filter::default(),
+            from: WatchFrom::After(ahead.into()),
+            initial: false,
+        };
+        let early = cluster.nodes[&cut]
+            .registry
+            .watch(watch, Instant::now() + Duration::from_millis(200))
+            .await;
+        assert_eq!(
+            early.err(),
+            Some(WatchFailure::Failed(FailureReason::Behind { applied: Revision::Cp(0) }))
+        );
     });
 }
 
 #[test]
 fn a_cut_off_nodes_watch_does_not_look_healthy_and_goes_on_after_the_heal() {
     simulated(async |_, test| {
-        let cluster = start_tuned(&test, 3, |config| config.watch_progress = Duration::from_millis(300)).await;
+        let cluster =
+            start_tuned(&test, 3, |config| config.watch_progress = Duration::from_millis(300))
+                .await;
         let leader = cluster.leader().await;
         cluster.register(leader, "before", "a").await.unwrap();
         let cut = leader % 3 + 1;
@@ -167,16 +199,22 @@ fn a_cut_off_nodes_watch_does_not_look_healthy_and_goes_on_after_the_heal() {
             while next(&mut watch).await.unwrap().event != WatchEvent::Stalled {}
             // The watcher is notified once. From now on its progress messages have no quorum.
             for _ in 0..3 {
-                assert_eq!(next(&mut watch).await.unwrap().event, WatchEvent::Progress { quorum: Some(false) });
+                assert_eq!(
+                    next(&mut watch).await.unwrap().event,
+                    WatchEvent::Progress { quorum: Some(false) }
+                );
             }
-            let through = cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
+            let through =
+                cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
             cluster.register(through, &format!("during{round}"), "a").await.unwrap();
             cluster.cut(&[]);
             let mut received = None;
             let mut is_well = false;
             while received.is_none() || !is_well {
                 match next(&mut watch).await.unwrap().event {
-                    WatchEvent::Change(event) => assert_eq!(received.replace(number(&event.revision)), None),
+                    WatchEvent::Change(event) => {
+                        assert_eq!(received.replace(number(&event.revision)), None)
+                    }
                     WatchEvent::Progress { quorum } => is_well = quorum == Some(true),
                     other => panic!("{other:?}"),
                 }
@@ -201,7 +239,8 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
         reader.read_until(&cluster.nodes[&cut], 1).await;
         let mut watch = reader.watch(&cluster.nodes[&cut]).await;
         cluster.cut(&[cut]);
-        let through = cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
+        let through =
+            cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
         for at in 0..300 {
             cluster.register(through, &format!("n{at}"), "a").await.unwrap();
         }
@@ -233,8 +272,11 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
             );
         }
         // Changes before a state that was received as a snapshot are not in the history.
-        let gone = begin(&cluster.nodes[&cut], WatchFrom::After(Revision::Cp(1).into()), false).await;
-        assert!(matches!(gone.err(), Some(WatchFailure::Compacted { oldest }) if number(&oldest) > 1));
+        let gone =
+            begin(&cluster.nodes[&cut], WatchFrom::After(Revision::Cp(1).into()), false).await;
+        assert!(
+            matches!(gone.err(), Some(WatchFailure::Compacted { oldest }) if number(&oldest) > 1)
+        );
     });
 }
 
@@ -256,10 +298,16 @@ fn watches_end_with_their_node_and_do_not_hold_it_up() {
     });
 }
 
-async fn write(cluster: &Cluster, through: NodeId, at: u64) -> Result<Reply<Outcome>, CommandFailure> {
+async fn write(
+    cluster: &Cluster,
+    through: NodeId,
+    at: u64,
+) -> Result<Reply<Outcome>, CommandFailure> {
     let name = format!("n{}", at % 50);
     let action = match at % 5 {
-        4 => Action::Unregister { name: format!("n{}", (at - 2) % 50).parse().unwrap(), token: None },
+        4 => {
+            Action::Unregister { name: format!("n{}", (at - 2) % 50).parse().unwrap(), token: None }
+        }
         _ => {
             let meta = format!("{{\"at\":{at}}}").parse().unwrap();
             let name = name.parse().unwrap();
@@ -271,7 +319,10 @@ async fn write(cluster: &Cluster, through: NodeId, at: u64) -> Result<Reply<Outc
 }
 
 /// A reader moves from node to node as the nodes that serve it die in the middle of their messages.
-async fn a_reader_follows_through_leader_deaths(test: &Process, flaws: Vec<Flaw>) -> Result<(), String> {
+async fn a_reader_follows_through_leader_deaths(
+    test: &Process,
+    flaws: Vec<Flaw>,
+) -> Result<(), String> {
     let mut cluster = start(test, 3).await;
     let mut reader = Reader { flaws, ..Reader::default() };
     let mut acknowledged = BTreeMap::new();
@@ -325,7 +376,9 @@ fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nod
 #[test]
 fn the_planted_drop_on_resume_is_found_out() {
     simulated(async |_, test| {
-        let why = a_reader_follows_through_leader_deaths(&test, vec![Flaw::DropOnResume]).await.unwrap_err();
+        let why = a_reader_follows_through_leader_deaths(&test, vec![Flaw::DropOnResume])
+            .await
+            .unwrap_err();
         assert!(why.contains("was due") || why.contains("received up to"), "{why}");
     });
 }

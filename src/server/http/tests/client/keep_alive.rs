@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason, Holder,
-    KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, Refusal, Reply, Revision, Token,
-    UnixMillis,
+    Action, Answer, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason,
+    Holder, KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, Refusal,
+    Reply, Revision, Token, UnixMillis,
 };
 use quorate_client::{Call, Client, Lease, LeaseLoss, NameLoss};
 use tokio::time::{sleep, timeout};
@@ -23,7 +23,10 @@ fn reply<T>(mode: Mode, value: T) -> Reply<T> {
 }
 
 fn unsure<T>(value: T) -> Reply<T> {
-    Reply { provenance: Provenance { is_sure: Some(false), ..Provenance::default() }, ..reply(Mode::Ap, value) }
+    Reply {
+        provenance: Provenance { is_sure: Some(false), ..Provenance::default() },
+        ..reply(Mode::Ap, value)
+    }
 }
 
 fn token(number: u64) -> Token {
@@ -66,8 +69,15 @@ fn does(registry: &Scripted, outcome: Outcome) {
 }
 
 fn client(registry: &Scripted, servers: &[&Server]) -> Client {
-    does(registry, Outcome::LeaseCreated { lease: "l1".parse().unwrap(), ttl_ms: TTL.as_millis() as u64 });
-    Client::builder().endpoints(servers.iter().map(|server| server.url())).mode(registry.mode).build().unwrap()
+    does(
+        registry,
+        Outcome::LeaseCreated { lease: "l1".parse().unwrap(), ttl_ms: TTL.as_millis() as u64 },
+    );
+    Client::builder()
+        .endpoints(servers.iter().map(|server| server.url()))
+        .mode(registry.mode)
+        .build()
+        .unwrap()
 }
 
 async fn lease(registry: &Scripted, servers: &[&Server]) -> Lease {
@@ -123,7 +133,8 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
     let status = LeaseStatus { expires_in_ms: info.ttl_ms, info, entries: Vec::new(), next: None };
     *aware.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Lease(status)));
-    asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id())).await;
+    asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id()))
+        .await;
     assert!(lease.is_held());
     // An unsure server may still hear of the lease, so it counts as lost only when its time is up.
     *aware.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
@@ -169,8 +180,10 @@ async fn a_name_in_doubt_is_not_taken_over_again() {
     let _lease = lease_with_name(&registry, &server).await;
     *registry.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
-    asked(&registry, |asked| matches!(asked, Asked::Command(Action::Register { condition: Condition::Free, .. })))
-        .await;
+    asked(&registry, |asked| {
+        matches!(asked, Asked::Command(Action::Register { condition: Condition::Free, .. }))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -183,7 +196,10 @@ async fn a_single_lease_does_not_register_an_unconfirmed_name_again() {
     does(&registry, Outcome::Granted { entry: entry("a"), hides: None });
     lease.register("billing", "a", "{}").await.unwrap();
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
-    assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Unconfirmed { was: entry("a").holder }));
+    assert_eq!(
+        timeout(SOON, lease.next_loss()).await,
+        Ok(NameLoss::Unconfirmed { was: entry("a").holder })
+    );
 }
 
 #[tokio::test]
@@ -191,7 +207,8 @@ async fn a_lost_conflict_is_reported_once_and_acknowledged() {
     let registry = Scripted::new(Mode::Ap);
     let server = server(&registry).await;
     let lease = lease_with_name(&registry, &server).await;
-    let contender = |owner: &str| Contender { owner: owner.parse().unwrap(), token: token(5), node: 1 };
+    let contender =
+        |owner: &str| Contender { owner: owner.parse().unwrap(), token: token(5), node: 1 };
     let record = ConflictRecord {
         id: "c1".parse().unwrap(),
         name: "billing".parse().unwrap(),

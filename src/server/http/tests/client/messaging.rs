@@ -13,7 +13,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use crate::http::tests::support::{MemoryMessaging, Server, reference, reference_backends, state_of};
+use crate::http::tests::support::{
+    MemoryMessaging, Server, reference, reference_backends, state_of,
+};
 use crate::service::Backends;
 
 const LIVES: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
@@ -54,7 +56,10 @@ async fn a_message_arrives_in_every_inbox_and_failures_are_distinguished() {
     for inbox in &mut inboxes {
         let InboxUpdate::Message(message) = next(inbox).await else { panic!() };
         assert_eq!(message.to, Recipient::Name("n".parse().unwrap()));
-        assert_eq!((message.token.to_string().as_str(), &*message.text), ("7", r#"{"a":[1.5,null]}"#));
+        assert_eq!(
+            (message.token.to_string().as_str(), &*message.text),
+            ("7", r#"{"a":[1.5,null]}"#)
+        );
         let InboxUpdate::Message(message) = next(inbox).await else { panic!() };
         assert_eq!((message.to, &*message.text), (Recipient::Group("n".parse().unwrap()), "\"x\""));
     }
@@ -92,9 +97,11 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     assert_eq!(send_through(closed).await, Ok(1));
     let refused = concat!(
-        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\nQuorate-Revision: 1\r\n",
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\n\
+         Quorate-Revision: 1\r\n",
         "Content-Length: 100\r\n\r\n",
-        r#"{"title":"x","status":503,"code":"no_leader","outcome":"not_applied","retryable":true, "detail":"x"}"#
+        r#"{"title":"x","status":503,"code":"no_leader","outcome":"not_applied","#,
+        r#""retryable":true, "detail":"x"}"#
     );
     let (first, _) = answering(refused).await;
     assert_eq!(send_through(first).await, Ok(1));
@@ -107,7 +114,8 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
 #[tokio::test]
 async fn an_inbox_continues_at_another_server_after_a_gap() {
     let post = Arc::new(MemoryMessaging::default());
-    let start = || Server::start(state_of(Backends { messages: post.clone(), ..reference_backends() }));
+    let start =
+        || Server::start(state_of(Backends { messages: post.clone(), ..reference_backends() }));
     let servers = [start().await, start().await];
     let urls = servers.each_ref().map(Server::url);
     let mut inbox = client(urls.each_ref().map(String::as_str)).inbox("n").unwrap();
@@ -126,7 +134,8 @@ async fn an_inbox_continues_at_another_server_after_a_gap() {
 #[tokio::test]
 async fn gaps_are_reported_and_events_of_later_versions_are_ignored() {
     let stream = concat!(
-        "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\nretry: 1000\n\n",
+        "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n\
+         retry: 1000\n\n",
         "event: message\ndata: {\"group\":\"g\",\"token\":\"7\",\"message\":1,\"more\":2}\n\n",
         "event: weather\ndata: {\"fine\":true}\n\n:\n\n",
         "event: gap\ndata: {\"lost\":3}\n\n",
@@ -145,12 +154,16 @@ async fn gaps_are_reported_and_events_of_later_versions_are_ignored() {
 #[tokio::test]
 async fn a_rejected_inbox_is_an_error() {
     let refused = concat!(
-        "HTTP/1.1 401 Unauthorized\r\nContent-Type: application/problem+json\r\nContent-Length: 82\r\n\r\n",
+        "HTTP/1.1 401 Unauthorized\r\nContent-Type: application/problem+json\r\n\
+         Content-Length: 82\r\n\r\n",
         r#"{"title":"x","status":401,"code":"unauthorized","detail":"show","retryable":false}"#
     );
     let (addr, _) = answering(refused).await;
     let mut inbox = client([format!("http://{addr}").as_str()]).inbox("o").unwrap();
     let opened = timeout(SOON, inbox.opened()).await.unwrap();
     let refused = opened.unwrap_err();
-    assert!(matches!(refused.cause(), Some(Cause::Rejected { code: Code::Unauthorized, .. })), "{refused}");
+    assert!(
+        matches!(refused.cause(), Some(Cause::Rejected { code: Code::Unauthorized, .. })),
+        "{refused}"
+    );
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Change, ChangeSet, Filter, Mode, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest as Watched,
+    Change, ChangeSet, Filter, Mode, Revision, WatchEvent, WatchFrom, WatchMessage,
+    WatchRequest as Watched,
 };
 use quorate_client::{Client, Watch, WatchError, WatchUpdate};
 use tokio::sync::mpsc::channel;
@@ -25,7 +26,9 @@ struct TwoServers {
 impl TwoServers {
     async fn start() -> Self {
         let registries = [Scripted::new(Mode::Cp), Scripted::new(Mode::Cp)];
-        let start = |registry: &Arc<Scripted>| Server::start(state(registry.clone(), Scripted::new(Mode::Ap)));
+        let start = |registry: &Arc<Scripted>| {
+            Server::start(state(registry.clone(), Scripted::new(Mode::Ap)))
+        };
         let servers = [start(&registries[0]).await, start(&registries[1]).await];
         let client = Client::builder().endpoints(servers.iter().map(Server::url)).build().unwrap();
         Self { registries, _servers: servers, client }
@@ -92,7 +95,11 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
     let seen = updates(&mut watch, 3).await;
     assert_eq!(
         seen,
-        [WatchUpdate::Progress { quorum: Some(true) }, WatchUpdate::Change(change(5)), WatchUpdate::Change(change(6))]
+        [
+            WatchUpdate::Progress { quorum: Some(true) },
+            WatchUpdate::Change(change(5)),
+            WatchUpdate::Change(change(6))
+        ]
     );
     assert_eq!(two.asked(0), (WatchFrom::Now, false));
     assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
@@ -103,7 +110,10 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
 async fn an_incomplete_state_is_read_again_from_the_beginning() {
     let two = TwoServers::start().await;
     two.script(0, vec![nowhere(WatchEvent::State(Vec::new()))]);
-    two.script(1, vec![nowhere(WatchEvent::State(Vec::new())), at(WatchEvent::Synced, 4), changed(5)]);
+    two.script(
+        1,
+        vec![nowhere(WatchEvent::State(Vec::new())), at(WatchEvent::Synced, 4), changed(5)],
+    );
     let mut watch = two.client.watch(Filter::default()).with_state();
     let seen = updates(&mut watch, 3).await;
     let state = || WatchUpdate::State(Vec::new());
@@ -126,7 +136,10 @@ async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
     let two = TwoServers::start().await;
     two.script(0, vec![at(WatchEvent::Resync, 9), changed(10)]);
     let mut watch = two.client.watch(Filter::default()).resume(Revision::Cp(3));
-    assert_eq!(updates(&mut watch, 2).await, [WatchUpdate::Resync, WatchUpdate::Change(change(10))]);
+    assert_eq!(
+        updates(&mut watch, 2).await,
+        [WatchUpdate::Resync, WatchUpdate::Change(change(10))]
+    );
     assert_eq!(two.asked(0), (WatchFrom::Resume(Revision::Cp(3).into()), false));
 }
 
@@ -146,7 +159,10 @@ async fn a_slow_reader_continues_where_it_was() {
     two.script(0, vec![changed(5), nowhere(WatchEvent::Overflow)]);
     two.script(1, vec![changed(6)]);
     let mut watch = two.client.watch(Filter::default());
-    assert_eq!(updates(&mut watch, 2).await, [WatchUpdate::Change(change(5)), WatchUpdate::Change(change(6))]);
+    assert_eq!(
+        updates(&mut watch, 2).await,
+        [WatchUpdate::Change(change(5)), WatchUpdate::Change(change(6))]
+    );
     assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
 }
 
@@ -160,7 +176,10 @@ async fn a_watch_leaves_a_server_without_a_leader() {
     two.script(1, vec![changed(6)]);
     let mut watch = two.client.watch(Filter::default());
     let seen = updates(&mut watch, 3).await;
-    assert_eq!(seen, [WatchUpdate::Change(change(5)), WatchUpdate::Stalled, WatchUpdate::Change(change(6))]);
+    assert_eq!(
+        seen,
+        [WatchUpdate::Change(change(5)), WatchUpdate::Stalled, WatchUpdate::Change(change(6))]
+    );
 }
 
 #[tokio::test]

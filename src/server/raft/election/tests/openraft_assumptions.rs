@@ -9,8 +9,8 @@ use openraft::entry::RaftEntry;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend};
 use quorate_api::NodeId;
@@ -36,7 +36,11 @@ const LONG_TIME: Duration = Duration::from_secs(600);
 async fn the_transfer_flag_of_a_vote_bypasses_the_leader_lease_and_no_rule_of_raft() {
     let node = TestNode::follower(1).await;
     let grants = async |vote, last_log_id, leadership_transfer| {
-        node.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer }).await.unwrap().vote_granted
+        node.raft
+            .vote(VoteRequest { vote, last_log_id, leadership_transfer })
+            .await
+            .unwrap()
+            .vote_granted
     };
     let last = node.log.last();
     let candidate = Vote::new(TERM + 1, 2);
@@ -79,7 +83,11 @@ async fn a_follower_never_campaigns_by_itself() {
 async fn a_leader_sends_heartbeats_only_on_request_and_none_after_a_transfer() {
     let mut node = TestNode::follower(1).await;
     node.raft.trigger().elect(false).await.unwrap();
-    node.raft.wait(Some(Duration::from_secs(30))).applied_index_at_least(Some(1), "it leads").await.unwrap();
+    node.raft
+        .wait(Some(Duration::from_secs(30)))
+        .applied_index_at_least(Some(1), "it leads")
+        .await
+        .unwrap();
     node.sent_within(SHORT_TIME).await;
     assert_eq!(node.sent_within(LONG_TIME).await, []);
 
@@ -107,14 +115,27 @@ impl TestNode {
         // The lease must not expire while the test waits for a busy machine.
         config.timing.election_max = Duration::from_secs(30);
         let world = config.world.clone().on_fatal(|line| panic!("{line}"));
-        let (log, _) =
-            LogStore::open(&world, &data.path().join("raft"), false, Box::new(Fdatasync), config.log_limits).unwrap();
-        let snapshots = SnapshotStore::open(&world, &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
-        let (machine, _) =
-            StateMachine::new(snapshots, Some(log.durable()), Feed::of_events(100, usize::MAX), Arc::default());
+        let (log, _) = LogStore::open(
+            &world,
+            &data.path().join("raft"),
+            false,
+            Box::new(Fdatasync),
+            config.log_limits,
+        )
+        .unwrap();
+        let snapshots =
+            SnapshotStore::open(&world, &data.path().join("snap"), false, Box::new(Fdatasync))
+                .unwrap();
+        let (machine, _) = StateMachine::new(
+            snapshots,
+            Some(log.durable()),
+            Feed::of_events(100, usize::MAX),
+            Arc::default(),
+        );
         let config = Arc::new(openraft_config(&config, "test".to_owned()).unwrap());
         let (sender, sent) = mpsc::unbounded_channel();
-        let raft = Raft::new(id, config, RecordingPeer(sender), log.clone(), machine).await.unwrap();
+        let raft =
+            Raft::new(id, config, RecordingPeer(sender), log.clone(), machine).await.unwrap();
 
         let members = BTreeMap::from([1, 2, 3].map(|id| (id, ClusterMember::new("unused:1"))));
         let membership = EntryPayload::Membership(RaftMembership::from(members));
@@ -163,12 +184,20 @@ impl RaftNetworkFactory<TypeConfig> for RecordingPeer {
 impl RaftNetworkV2<TypeConfig> for RecordingPeer {
     type SnapshotData = SnapshotData;
 
-    async fn pre_vote(&mut self, _: VoteRequest<TypeConfig>, _: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
+    async fn pre_vote(
+        &mut self,
+        _: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let _ = self.0.send(Sent::PreVote);
         Ok(VoteResponse::new(Vote::new_committed(TERM, 2), None, false))
     }
 
-    async fn vote(&mut self, request: VoteRequest<TypeConfig>, _: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let _ = self.0.send(Sent::Vote);
         Ok(VoteResponse::new(request.vote, None, true))
     }

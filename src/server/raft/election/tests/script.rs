@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use crate::raft::disk_budget::DiskRoom;
 use crate::raft::election::machine::{
-    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess, ProbeResult,
+    ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
+    ProbeResult,
 };
 use crate::raft::leadership::{ElectedLeader, Timing};
 use crate::raft::log::store::VoteProgress;
@@ -104,7 +105,11 @@ impl Runner for Script {
             }
             results.push(format!("{:?} at {}", repeats[0].0, times.join(", ")));
         }
-        Ok(if results.is_empty() { line.to_string() } else { format!("{line} ⇒ {}", results.join("; ")) })
+        Ok(if results.is_empty() {
+            line.to_string()
+        } else {
+            format!("{line} ⇒ {}", results.join("; "))
+        })
     }
 }
 
@@ -139,22 +144,34 @@ impl Script {
             ScriptCommand::Disconnect(node) => {
                 self.step(ElectionInput::Disconnected(PeerProcess { node, incarnation: 1 }))
             }
-            ScriptCommand::Probed(result) => self.step(ElectionInput::Probed(probe_result(&result))),
+            ScriptCommand::Probed(result) => {
+                self.step(ElectionInput::Probed(probe_result(&result)))
+            }
             ScriptCommand::Save { node, term, took: None } => {
                 self.view.vote_progress = VoteProgress::Saving(Vote::new(term, node))
             }
             ScriptCommand::Save { node, term, took: Some(ms) } => {
                 let vote = Vote::new(term, node);
                 self.view.stored_vote = vote;
-                self.view.vote_progress =
-                    VoteProgress::Saved { vote, at: self.view.now, took: Duration::from_millis(ms) };
+                self.view.vote_progress = VoteProgress::Saved {
+                    vote,
+                    at: self.view.now,
+                    took: Duration::from_millis(ms),
+                };
                 self.step(ElectionInput::RaftChanged);
             }
             ScriptCommand::Candidate { node, term, index } => {
                 let last = LogId::new_term_index(1, index.unwrap_or(LAST_INDEX));
                 let pre_vote = self.machine.pre_vote(Vote::new(term, node), Some(last), &self.view);
-                let vote = if self.machine.admits_vote(false, &self.view) { "left to openraft" } else { "Reject" };
-                assert!(self.machine.admits_vote(true, &self.view), "a transfer is always admitted");
+                let vote = if self.machine.admits_vote(false, &self.view) {
+                    "left to openraft"
+                } else {
+                    "Reject"
+                };
+                assert!(
+                    self.machine.admits_vote(true, &self.view),
+                    "a transfer is always admitted"
+                );
                 return Some(format!("pre-vote: {pre_vote:?}, vote: {vote}"));
             }
             ScriptCommand::Win => {

@@ -6,8 +6,8 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Answer, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, Refusal, Revision, Token,
-    UnixMillis,
+    Action, Answer, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, Refusal,
+    Revision, Token, UnixMillis,
 };
 
 use crate::raft::snapshot_format::{self, SnapshotContent};
@@ -29,16 +29,17 @@ fn action() -> impl Strategy<Value = Action> {
         1 => Just(Condition::Absent),
     ];
     prop_oneof![
-        3 => (key(), key(), meta(), lease(), condition).prop_map(|(name, owner, meta, lease, condition)| {
-            Action::Register {
+        3 => (key(), key(), meta(), lease(), condition).prop_map(
+            |(name, owner, meta, lease, condition)| Action::Register {
                 name: name.parse().unwrap(),
                 owner: owner.parse().unwrap(),
                 meta: meta.parse().unwrap(),
                 lease: lease.map(|id| id.parse().unwrap()),
                 condition,
-            }
-        }),
-        1 => (key(), option::of(token())).prop_map(|(name, token)| Action::Unregister { name: name.parse().unwrap(), token }),
+            },
+        ),
+        1 => (key(), option::of(token()))
+            .prop_map(|(name, token)| Action::Unregister { name: name.parse().unwrap(), token }),
         2 => (key(), key(), meta(), lease()).prop_map(|(group, member, meta, lease)| Action::Join {
             group: group.parse().unwrap(),
             member: member.parse().unwrap(),
@@ -50,12 +51,11 @@ fn action() -> impl Strategy<Value = Action> {
             member: member.parse().unwrap(),
             token,
         }),
-        2 => (prop_oneof![Just("l"), Just("m")], 1_000..1_002_u64).prop_map(|(lease, ttl_ms)| Action::CreateLease {
-            lease: Some(lease.parse().unwrap()),
-            ttl_ms,
-            credential: None,
+        2 => (prop_oneof![Just("l"), Just("m")], 1_000..1_002_u64).prop_map(|(lease, ttl_ms)| {
+            Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None }
         }),
-        1 => prop_oneof![Just("l"), Just("m")].prop_map(|lease| Action::RevokeLease { lease: lease.parse().unwrap(), by: None }),
+        1 => prop_oneof![Just("l"), Just("m")]
+            .prop_map(|lease| Action::RevokeLease { lease: lease.parse().unwrap(), by: None }),
     ]
 }
 
@@ -64,14 +64,20 @@ fn action() -> impl Strategy<Value = Action> {
 fn step() -> impl Strategy<Value = Step> {
     let number = || vec(1..40_u64, 1..3);
     let command = || {
-        (action(), 1..4_u64, 0..1_000_u64).prop_map(|(action, node, at)| Command { action, node, at: UnixMillis(at) })
+        (action(), 1..4_u64, 0..1_000_u64).prop_map(|(action, node, at)| Command {
+            action,
+            node,
+            at: UnixMillis(at),
+        })
     };
     prop_oneof![
         8 => command().prop_map(Step::Command),
         1 => vec(command(), 0..4).prop_map(Step::Batch),
         1 => number().prop_map(|leases| Step::Expire { leases }),
-        1 => prop_oneof![Just("l"), Just("m")].prop_map(|lease| Step::Revoke { lease: lease.parse().unwrap(), by: None }),
-        2 => (1..40_u64, 0..3_u64).prop_map(|(lease, entries_max)| Step::Release { lease, entries_max }),
+        1 => prop_oneof![Just("l"), Just("m")]
+            .prop_map(|lease| Step::Revoke { lease: lease.parse().unwrap(), by: None }),
+        2 => (1..40_u64, 0..3_u64)
+            .prop_map(|(lease, entries_max)| Step::Release { lease, entries_max }),
     ]
 }
 
@@ -82,7 +88,9 @@ fn commands() -> impl Strategy<Value = Vec<Command>> {
 
 fn changes(outcome: &Outcome, before: &Table, command: &Command) -> bool {
     match outcome {
-        Outcome::Granted { .. } | Outcome::LeaseCreated { .. } | Outcome::Ended(EndTime::Now) => true,
+        Outcome::Granted { .. } | Outcome::LeaseCreated { .. } | Outcome::Ended(EndTime::Now) => {
+            true
+        }
         Outcome::Ended(EndTime::Before) | Outcome::LeaseHeld { .. } | Outcome::Refused(_) => false,
         // Held: only if it was not just so already.
         Outcome::Held { entry } => {
@@ -137,13 +145,21 @@ proptest! {
             let outcome = table.apply(command, &mut Events::default());
             let found = match &command.action {
                 Action::Register { name, .. } | Action::Unregister { name, .. } => table.name(name),
-                Action::Join { group, member, .. } | Action::Leave { group, member, .. } => table.member(group, member),
+                Action::Join { group, member, .. } | Action::Leave { group, member, .. } => {
+                    table.member(group, member)
+                }
                 Action::CreateLease { .. } | Action::RevokeLease { .. } => None,
             };
             match outcome {
-                Outcome::Granted { entry, .. } | Outcome::Held { entry } => prop_assert_eq!(found, Some(entry)),
-                Outcome::Ended(EndTime::Now) | Outcome::Refused(Refusal::NotFound) => prop_assert_eq!(found, None),
-                Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => prop_assert_eq!(found, None),
+                Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
+                    prop_assert_eq!(found, Some(entry))
+                }
+                Outcome::Ended(EndTime::Now) | Outcome::Refused(Refusal::NotFound) => {
+                    prop_assert_eq!(found, None)
+                }
+                Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+                    prop_assert_eq!(found, None)
+                }
                 Outcome::Ended(EndTime::Before) => {}
                 Outcome::Refused(_) => {}
             }
@@ -165,18 +181,27 @@ proptest! {
         let second = table.apply(&last, &mut Events::default());
         prop_assert_eq!(&table, &between);
         match (first, second) {
-            (Outcome::Granted { entry: first, .. } | Outcome::Held { entry: first }, Outcome::Held { entry: second }) => {
+            (
+                Outcome::Granted { entry: first, .. } | Outcome::Held { entry: first },
+                Outcome::Held { entry: second },
+            ) => {
                 prop_assert_eq!(first, second);
             }
             (Outcome::Ended(_), Outcome::Ended(EndTime::Before)) => {}
-            (Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. }, Outcome::LeaseHeld { .. }) => {}
+            (
+                Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. },
+                Outcome::LeaseHeld { .. },
+            ) => {}
             (Outcome::Refused(first), Outcome::Refused(second)) => prop_assert_eq!(first, second),
             (first, second) => prop_assert!(false, "{:?} then {:?}", first, second),
         }
     }
 
     #[test]
-    fn replicas_and_their_decoded_copies_compute_the_same_state(steps in vec(step(), 0..60), cut in 0..60_usize) {
+    fn replicas_and_their_decoded_copies_compute_the_same_state(
+        steps in vec(step(), 0..60),
+        cut in 0..60_usize,
+    ) {
         let mut one = Table::default();
         let mut other = Table::default();
         for (at, step) in steps.iter().enumerate() {
@@ -184,7 +209,10 @@ proptest! {
                 other = copied(other);
                 prop_assert_eq!(&other, &one);
             }
-            prop_assert_eq!(one.apply_step(step, &mut Events::default()), other.apply_step(step, &mut Events::default()));
+            prop_assert_eq!(
+                one.apply_step(step, &mut Events::default()),
+                other.apply_step(step, &mut Events::default())
+            );
         }
         prop_assert_eq!(&one, &other);
         let bytes = postcard::to_allocvec(&steps).unwrap();
@@ -198,12 +226,17 @@ proptest! {
             table.apply(command, &mut Events::default());
         }
         let whole = Query::Names { page: Page::default() };
-        let Answer::Entries { entries: whole, next: None } = table.query(&whole) else { panic!("one page holds all") };
+        let Answer::Entries { entries: whole, next: None } = table.query(&whole) else {
+            panic!("one page holds all")
+        };
         let mut pieces = Vec::new();
         let mut after = None;
         loop {
-            let query = Query::Names { page: Page { prefix: String::new(), after: after.clone(), limit } };
-            let Answer::Entries { entries, next } = table.query(&query) else { panic!("names are entries") };
+            let query =
+                Query::Names { page: Page { prefix: String::new(), after: after.clone(), limit } };
+            let Answer::Entries { entries, next } = table.query(&query) else {
+                panic!("names are entries")
+            };
             prop_assert!(entries.len() <= limit);
             pieces.extend(entries);
             after = next;
@@ -221,8 +254,10 @@ proptest! {
             let before = table.clone();
             let mut events = Events::default();
             table.apply_step(step, &mut events);
-            let counted = events.change_sets.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
-            let made = (before.revision() + 1..=table.revision()).map(Revision::Cp).collect::<Vec<_>>();
+            let counted =
+                events.change_sets.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
+            let made =
+                (before.revision() + 1..=table.revision()).map(Revision::Cp).collect::<Vec<_>>();
             prop_assert_eq!(counted, made);
             if events.change_sets.is_empty() {
                 prop_assert_eq!(entries(&table), entries(&before));
@@ -243,15 +278,28 @@ proptest! {
                     LeaseEvent::Ended { number } => prop_assert!(live.remove(number)),
                 }
             }
-            prop_assert_eq!(table.leases().map(|facts| facts.number).collect::<BTreeSet<_>>(), live.clone());
+            prop_assert_eq!(
+                table.leases().map(|facts| facts.number).collect::<BTreeSet<_>>(),
+                live.clone()
+            );
             let all = entries(&table);
             let mut bound = 0;
             for lease in ["l", "m"].map(|id| id.parse::<LeaseId>().unwrap()) {
-                let named = all.iter().filter(|entry| entry.lease.as_ref() == Some(&lease)).cloned().collect::<Vec<_>>();
+                let named = all
+                    .iter()
+                    .filter(|entry| entry.lease.as_ref() == Some(&lease))
+                    .cloned()
+                    .collect::<Vec<_>>();
                 bound += named.len();
-                match table.query(&Query::Lease { lease: lease.clone(), page: Page { limit: 1_000, ..Page::default() } }) {
+                match table.query(&Query::Lease {
+                    lease: lease.clone(),
+                    page: Page { limit: 1_000, ..Page::default() },
+                }) {
                     Answer::Lease(status) => {
-                        prop_assert_eq!(table.renewable(&lease, None).unwrap().entries, named.len() as u64);
+                        prop_assert_eq!(
+                            table.renewable(&lease, None).unwrap().entries,
+                            named.len() as u64
+                        );
                         prop_assert_eq!(status.entries, named);
                     }
                     Answer::Refused(_) => prop_assert!(named.is_empty()),
@@ -271,7 +319,8 @@ fn copied(table: Table) -> Table {
         pieces.push(Ok(piece));
         Ok(())
     };
-    snapshot_format::encode(&SnapshotContent { table, ..SnapshotContent::default() }, &mut take).unwrap();
+    snapshot_format::encode(&SnapshotContent { table, ..SnapshotContent::default() }, &mut take)
+        .unwrap();
     snapshot_format::decode::<bytes::Bytes>(pieces.into_iter()).unwrap().table
 }
 
@@ -284,7 +333,11 @@ fn entries(table: &Table) -> Vec<quorate_api::Entry> {
     };
     let mut all = listed(Query::Names { page: page() });
     for group in ["a", "b", "c"] {
-        all.extend(listed(Query::Members { group: group.parse().unwrap(), page: page(), node: None }));
+        all.extend(listed(Query::Members {
+            group: group.parse().unwrap(),
+            page: page(),
+            node: None,
+        }));
     }
     all
 }
@@ -349,7 +402,10 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     done(&mut table, create("l"));
     let (outcome, events) = done(&mut table, join(9, "l"));
     assert!(matches!(outcome, Outcome::Granted { .. }), "{outcome:?}");
-    assert!(matches!(events.change_sets[0].changes[..], [Change::Left { .. }, Change::Joined { .. }]), "{events:?}");
+    assert!(
+        matches!(events.change_sets[0].changes[..], [Change::Left { .. }, Change::Joined { .. }]),
+        "{events:?}"
+    );
     let mut table = copied(table);
     for left in [4, 1] {
         assert_eq!(table.ending().first(), Some(1));
@@ -370,8 +426,9 @@ fn a_lease_that_ended_long_ago_is_forgotten() {
         done(&mut table, create(&lease));
         done(&mut table, Action::RevokeLease { lease: lease.parse().unwrap(), by: None });
     }
-    let refused =
-        |at: usize, table: &Table| table.renewable(&format!("lease-{at}").parse().unwrap(), None).unwrap_err();
+    let refused = |at: usize, table: &Table| {
+        table.renewable(&format!("lease-{at}").parse().unwrap(), None).unwrap_err()
+    };
     assert_eq!(refused(0, &table), Refusal::LeaseUnknown);
     assert_eq!(refused(1, &table), Refusal::LeaseExpired);
     assert_eq!(refused(ENDED_KEPT_MAX, &table), Refusal::LeaseExpired);

@@ -59,7 +59,9 @@ fn one_page_reads_only_a_part_of_a_large_group() {
     let mut page = Page::default();
     loop {
         let query = Query::Members { group: group.clone(), page: page.clone(), node: Some(2) };
-        let Answer::Entries { entries, next } = table.query(&query) else { panic!("members are entries") };
+        let Answer::Entries { entries, next } = table.query(&query) else {
+            panic!("members are entries")
+        };
         pages.push(entries.len());
         match next {
             Some(_) => page.after = next,

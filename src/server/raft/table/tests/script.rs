@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::{
-    Action, Answer, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta, NodeId, Outcome,
-    PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, TokenDigest, UnixMillis,
+    Action, Answer, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta,
+    NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, TokenDigest,
+    UnixMillis,
 };
 
 use crate::raft::step::Step;
@@ -148,7 +149,17 @@ impl Script {
             limit: limit.unwrap_or(PAGE_LIMIT_DEFAULT),
         };
         Ok(match command {
-            ScriptCommand::Register { name, owner, meta: text, lease, token, unchanged, takeover, present, absent } => {
+            ScriptCommand::Register {
+                name,
+                owner,
+                meta: text,
+                lease,
+                token,
+                unchanged,
+                takeover,
+                present,
+                absent,
+            } => {
                 let condition = match (token, unchanged, takeover, present, absent) {
                     (Some(token), ..) => Condition::Token(Token::Cp(token)),
                     (_, Some(revision), ..) => Condition::Unchanged(Revision::Cp(revision)),
@@ -167,29 +178,41 @@ impl Script {
             }
             ScriptCommand::Join { group, member, meta: text, lease } => {
                 let lease = lease.map(|id| id.parse()).transpose()?;
-                self.apply(Action::Join { group: group.parse()?, member: member.parse()?, meta: meta(text)?, lease })
+                self.apply(Action::Join {
+                    group: group.parse()?,
+                    member: member.parse()?,
+                    meta: meta(text)?,
+                    lease,
+                })
             }
-            ScriptCommand::Leave { group, member, token } => {
-                self.apply(Action::Leave { group: group.parse()?, member: member.parse()?, token: cp(token) })
-            }
+            ScriptCommand::Leave { group, member, token } => self.apply(Action::Leave {
+                group: group.parse()?,
+                member: member.parse()?,
+                token: cp(token),
+            }),
             ScriptCommand::Whereis { name, token } => {
                 self.query(Query::Whereis { name: name.parse()?, token: cp(token) })
             }
             ScriptCommand::Names { prefix, after, limit } => {
                 self.query(Query::Names { page: page(prefix, after, limit) })
             }
-            ScriptCommand::Members { group, after, limit, node } => {
-                self.query(Query::Members { group: group.parse()?, page: page(None, after, limit), node })
+            ScriptCommand::Members { group, after, limit, node } => self.query(Query::Members {
+                group: group.parse()?,
+                page: page(None, after, limit),
+                node,
+            }),
+            ScriptCommand::Groups { prefix, limit } => {
+                self.query(Query::Groups { page: page(prefix, None, limit) })
             }
-            ScriptCommand::Groups { prefix, limit } => self.query(Query::Groups { page: page(prefix, None, limit) }),
             ScriptCommand::Lease { id, ttl, by } => {
                 let lease = (id != "any").then(|| id.parse()).transpose()?;
                 let credential = by.map(|by| by.parse()).transpose()?;
                 self.apply(Action::CreateLease { lease, ttl_ms: ttl.unwrap_or(1_000), credential })
             }
-            ScriptCommand::Revoke { id, by } => {
-                self.apply(Action::RevokeLease { lease: id.parse()?, by: by.map(|by| by.parse()).transpose()? })
-            }
+            ScriptCommand::Revoke { id, by } => self.apply(Action::RevokeLease {
+                lease: id.parse()?,
+                by: by.map(|by| by.parse()).transpose()?,
+            }),
             ScriptCommand::Status { id, after, limit } => {
                 self.query(Query::Lease { lease: id.parse()?, page: page(None, after, limit) })
             }
@@ -204,8 +227,12 @@ impl Script {
                         let reply = self.table.keep_alive_reply(&facts, &issued);
                         let held = issued.iter().filter(|token| !reply.ended.contains(token));
                         assert_eq!(reply.digest, TokenDigest::from_iter(held.clone()));
-                        let held = held.map(|token| format!(", holds token {token}")).collect::<String>();
-                        format!("lease {} may be renewed, {} ms left{held}", facts.number, facts.ttl_ms)
+                        let held =
+                            held.map(|token| format!(", holds token {token}")).collect::<String>();
+                        format!(
+                            "lease {} may be renewed, {} ms left{held}",
+                            facts.number, facts.ttl_ms
+                        )
                     }
                     Err(refusal) => refusal_text(&refusal),
                 }
@@ -227,7 +254,9 @@ impl Script {
 
     fn apply(&mut self, action: Action) -> String {
         let before = self.table.revision();
-        let outcome = self.table.apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
+        let outcome = self
+            .table
+            .apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
         let after = self.table.revision();
         let step = if before == after { String::new() } else { format!(" [{after}]") };
         outcome_text(&outcome) + &step
@@ -255,7 +284,10 @@ impl Script {
                 list_text(entries, next)
             }
             Answer::Groups { groups, next } => {
-                let groups = groups.iter().map(|g| format!("{} has {}", g.group, g.count)).collect::<Vec<_>>();
+                let groups = groups
+                    .iter()
+                    .map(|g| format!("{} has {}", g.group, g.count))
+                    .collect::<Vec<_>>();
                 list_text(groups.join("; "), next)
             }
             Answer::Lease(status) => {
@@ -266,9 +298,10 @@ impl Script {
                 let ttl = status.info.ttl_ms;
                 format!("{id}{by}, {left} of {ttl} ms left: {}", list_text(entries, status.next))
             }
-            Answer::Leases { leases, next } => {
-                list_text(leases.iter().map(|info| info.lease.to_string()).collect::<Vec<_>>().join("; "), next)
-            }
+            Answer::Leases { leases, next } => list_text(
+                leases.iter().map(|info| info.lease.to_string()).collect::<Vec<_>>().join("; "),
+                next,
+            ),
             Answer::Refused(refusal) => refusal_text(&refusal),
         }
     }
@@ -321,7 +354,9 @@ fn change_text(change: &Change) -> String {
         previous.as_ref().map_or(String::new(), |entry| format!(" after {}", entry.holder_text()))
     };
     match change {
-        Change::Registered { entry, previous, .. } => format!("registered {}{}", key_text(entry), from(previous)),
+        Change::Registered { entry, previous, .. } => {
+            format!("registered {}{}", key_text(entry), from(previous))
+        }
         Change::Updated { entry, .. } => format!("updated {}", key_text(entry)),
         Change::Ended { entry, reason, .. } => format!("ended {} ({reason:?})", key_text(entry)),
         Change::Joined { entry } => format!("joined {}", key_text(entry)),
