@@ -13,7 +13,11 @@ fn all_code() -> Vec<Source> {
 fn ignored(source: &str) -> Vec<(String, String)> {
     let lines = source.lines().map(str::trim).collect::<Vec<_>>();
     let ignores = |line: &str| {
-        line.starts_with("#[ignore") || (line.starts_with("#[") && line.contains(", ignore"))
+        // An attribute that is wrapped has each argument on its own line.
+        let is_argument = line == "ignore" || line.starts_with("ignore = ");
+        is_argument
+            || line.starts_with("#[ignore")
+            || (line.starts_with("#[") && line.contains(", ignore"))
     };
     let attributes = lines.iter().enumerate().filter(|(_, line)| ignores(line));
     attributes

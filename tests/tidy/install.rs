@@ -24,7 +24,7 @@ const GENERATED: &[&str] = &["target", "node_modules", "deps", "_build", ".venv"
 const DEMONSTRATION: &str = "examples/patroni/demo.py";
 
 /// Returns the text files at or below a path.
-fn text_files(path: &Path) -> Vec<Source> {
+pub fn text_files(path: &Path) -> Vec<Source> {
     if GENERATED.iter().any(|name| path.ends_with(name)) {
         return Vec::new();
     }

@@ -1,11 +1,12 @@
 //! Holds the source against the rules of this project: imports ([`layers`]), comments and sizes
-//! ([`style`]), that the gate runs every test ([`gate`]), and that users install the fast build
-//! ([`install`]).
+//! ([`style`]), line width and bindings ([`layout`]), that the gate runs every test ([`gate`]), and
+//! that users install the fast build ([`install`]).
 
 mod gate;
 mod gossip;
 mod install;
 mod layers;
+mod layout;
 mod style;
 
 use std::fs;

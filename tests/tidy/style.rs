@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
+use super::layout::code_only;
 use super::{Breach, Source, assert_none, product_sources, read, root, sources};
 
 const FILE_LINES_MAX: usize = 700;
-const COMMENT_COLUMNS_MAX: usize = 100;
 /// Words that names were made of before this project used those of its trade. Each is paired with
 /// what to say instead; docs/architecture.md has the glossary.
 const GONE_WORDS: &[(&str, &str)] = &[
@@ -55,16 +55,12 @@ fn breaches(source: &Source, rules: &BTreeSet<String>) -> Vec<Breach> {
     if count > FILE_LINES_MAX {
         found.push(source.breach(0, format!("{count} lines; split it by subject")));
     }
-    for (number, line) in source.lines() {
+    for ((number, line), code) in source.lines().zip(code_only(&source.text).lines()) {
         for rule in cited(line).filter(|rule| !rules.contains(*rule)) {
             found.push(source.breach(number, format!("docs/protocol.md has no rule {rule}")));
         }
-        let columns = line.chars().count();
-        if line.trim_start().starts_with("//") && columns > COMMENT_COLUMNS_MAX {
-            found.push(source.breach(number, format!("a comment of {columns} columns")));
-        }
         let gone = |word: &String| GONE_WORDS.iter().find(|(gone, _)| word == gone);
-        for (word, instead) in words(line).iter().filter_map(gone) {
+        for (word, instead) in words(code).iter().filter_map(gone) {
             found.push(source.breach(number, format!("{word} in a name: say {instead}")));
         }
         if comment_words(line).any(|word| word.eq_ignore_ascii_case("told")) {
@@ -76,14 +72,13 @@ fn breaches(source: &Source, rules: &BTreeSet<String>) -> Vec<Breach> {
     found
 }
 
-/// Returns the words of all names in a line of code, in lower case. Comments and strings are left
-/// out.
+/// Returns the words of all names in a line of code, in lower case.
 fn words(line: &str) -> Vec<String> {
     // A product's name, not the word "keeper".
-    let code = line.split("//").next().unwrap_or_default().replace("ZooKeeper", "Zookeeper");
+    let code = line.replace("ZooKeeper", "Zookeeper");
     let mut words = vec![String::new()];
     let mut was_lower = false;
-    for c in code.split('"').step_by(2).flat_map(|part| part.chars().chain([' '])) {
+    for c in code.chars() {
         if !c.is_ascii_alphabetic() || (c.is_ascii_uppercase() && was_lower) {
             words.push(String::new());
         }
@@ -231,7 +226,7 @@ fn planted_breaches_are_found() {
     assert_eq!(count("/// Decides (protocol A1, protocol T2). A protocol A word."), 0);
     assert_eq!(count("// see protocol A9"), 1);
     assert_eq!(count(&"let x = 1;\n".repeat(701)), 1);
-    assert_eq!(count(&format!("    // {}", "w".repeat(COMMENT_COLUMNS_MAX))), 1);
+    assert_eq!(count("let text = \"wait a \\\n    moment\"; let door = 1;"), 1);
     assert_eq!(
         (count("fn is_told(x: ToldTwice)"), count("let untold = \"told\"; // untold")),
         (2, 0)
