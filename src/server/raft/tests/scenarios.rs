@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_api::{Action, Consistency, EndTime, Outcome, Refusal};
 
-use crate::node::config::Flaw;
+use crate::flaws::Flaw;
 use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call, whereis_in};
 
