@@ -38,7 +38,7 @@ impl FromIterator<Flaw> for FlawSet {
 #[cfg(feature = "flaws")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Flaw {
-    /// `cp` answers linearizable reads from what this node has applied.
+    /// `cp` serves linearizable reads from what this node has applied.
     LocalReads,
     /// `cp` acknowledges a write before it is replicated.
     AckEarly,
@@ -46,17 +46,17 @@ pub enum Flaw {
     LostFsync,
     /// sled's own syncs are not real, so that a power failure can damage its files.
     RangeSyncs,
-    /// `cp` ends leases in half their time.
+    /// `cp` expires leases in half their time.
     EarlyExpiry,
-    /// `cp` ends leases in three times their time.
+    /// `cp` expires leases in three times their time.
     LateExpiry,
     /// `cp` measures leases by the wall clock.
     WallClockLeases,
-    /// `cp` gives the same token to all grants, and checks none.
+    /// `cp` gives the same fencing token to all grants, and checks none.
     NoFencing,
     /// `cp` lists a member twice.
     DuplicateMember,
-    /// A leader of `cp` answers keep-alives without asking a majority.
+    /// A leader of `cp` responds to keep-alives without asking a majority.
     KeepAliveWithoutRound,
     /// A leader of `cp` goes on leading while its disk hangs.
     NeverResign,
@@ -64,7 +64,7 @@ pub enum Flaw {
     FixedElectionTime,
     /// A forwarded keep-alive waits for a leader that has been replaced.
     WaitForOldLeader,
-    /// A voter stands against its candidate while it writes its vote.
+    /// A voter campaigns against its candidate while it writes its vote.
     ForgetUnsavedVote,
     /// The lease timers of `cp` go on running while the leader has no quorum.
     ExpireDuringOutage,

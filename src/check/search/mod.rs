@@ -77,7 +77,7 @@ pub struct Counterexample {
     /// Calls that contradict each other, in the order of their invocations, as indexes into the
     /// checked slice. `call` is one of them.
     pub calls: Vec<usize>,
-    /// Whether `calls` contradict each other from every state that the search reached, not only
+    /// True if `calls` contradict each other from every state that the search reached, not only
     /// from the initial one.
     pub from_any_state: bool,
     /// The violation in one sentence.

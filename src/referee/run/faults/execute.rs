@@ -23,7 +23,7 @@ const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to retry before the run is given up: a busy node may not accept new links at once.
 const RETRY_FOR: Duration = Duration::from_secs(5);
 
-/// Whether the action surely succeeded, and details for the history.
+/// A flag that is true if the action surely succeeded, and details for the history.
 type ActionResult = Result<(FaultState, String), NemesisError>;
 
 /// A fault that could not begin or end. That is a failure of the referee, not of the system.
